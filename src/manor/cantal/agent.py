@@ -41,7 +41,8 @@ LEVELS: Final = {
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
     footprint.prepare()
-    from manor.cantal import agent_config  # deferred to keep --help fast
+    # This import is deferred to keep --help fast.
+    from manor.cantal import agent_config
 
     if options.check_config:
         directory = agent_config.read_directory(options.config_dir, keep_history_ms=options.keep_history)
@@ -59,7 +60,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     preload_msgspec_types()
     shorten_gil_interval()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # many small files stay open between ticks
+    # The agent keeps many small files open between ticks.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     try:
         agent = AgentProcess(options, host_name=_host_name())
         return asyncio.run(agent.run())
@@ -74,7 +76,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         prog="cantal-agent",
         description="Collect this machine's metrics, store recent history and serve PromQL for the whole cluster.",
         add_help=False,
-        formatter_class=partial(argparse.HelpFormatter, width=100),  # finding the width would load bz2 and lzma
+        # The width is fixed, because detecting it would import bz2 and lzma.
+        formatter_class=partial(argparse.HelpFormatter, width=100),
         allow_abbrev=False,
     )
     add = parser.add_argument

@@ -49,13 +49,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-BIND_WITHIN_S: Final = 5.0  # the address may not be configured yet at boot
+# Binding is retried for this long, because the address may not be configured yet at boot.
+BIND_WITHIN_S: Final = 5.0
 BIND_AGAIN_S: Final = 0.2
 STOP_WITHIN_S: Final = 4.5
 BODY_BYTES_MAX: Final = 1 << 20
 WATCH_EVERY_S: Final = 1.0
 TRIM_EVERY_TICKS: Final = 10
-AT_START: Final = ("archive", "gossip", "scan", "series")  # sections of agent.yaml that need a restart
+# A change to these sections of agent.yaml needs a restart.
+AT_START: Final = ("archive", "gossip", "scan", "series")
 
 EXIT_USAGE: Final = 2
 EXIT_NETWORK: Final = 83
@@ -105,7 +107,8 @@ class AgentProcess:
         self._alerting: Alerting | None = None
         self._added_receivers: dict[str, Receiver] = {}
         self._announced_ids: set[str] = set()
-        self._down: list[str] = []  # peers; a copy that the scan thread can read
+        # The scan thread reads this copy of the list of peers that are down.
+        self._down: list[str] = []
         self._running: list[Server] = []
         self._tasks: list[asyncio.Task[Any]] = []
         self._end: asyncio.Future[int]
@@ -132,7 +135,8 @@ class AgentProcess:
         )
         self._exchange = Integrations(self._collector.store, self._options.interval)
         self._cluster.handlers["targets"] = lambda _: self._targets()
-        self._cluster.handlers["alerts"] = lambda _: b""  # until alerting starts
+        # This handler is replaced when alerting starts.
+        self._cluster.handlers["alerts"] = lambda _: b""
         self._service = self._make_service()
         try:
             await self._bind()
@@ -345,7 +349,8 @@ class AgentProcess:
             self._membership = self._make_membership(sock)
 
     def _make_membership(self, sock: socket.socket) -> Membership:
-        from manor.cantal.membership import Membership  # deferred: a standalone agent needs no gossip
+        # This import is deferred, because a standalone agent needs no gossip.
+        from manor.cantal.membership import Membership
 
         options = self._options
         return Membership(
@@ -402,13 +407,15 @@ class AgentProcess:
             return
         self._keys = ClusterKeys.read(self._options.cluster_key_file)
         assert self._service.verifier is not None, "there has been a key from the start"
-        self._service.verifier.take_keys(self._keys.purpose("peer"))  # keeps its replay window
+        # The verifier is updated in place, so that it keeps its replay window.
+        self._service.verifier.take_keys(self._keys.purpose("peer"))
         if self._membership is not None:
             self._membership.set_keys(self._keys.purpose("gossip"))
 
     def _reload_tokens(self) -> None:
         if self._options.api_token_file is None and TOKENS_FILE.exists():
-            self._options.api_token_file = TOKENS_FILE  # created after startup
+            # The file was created after the agent started.
+            self._options.api_token_file = TOKENS_FILE
         if self._options.api_token_file is not None:
             self._service.tokens = Tokens.read(self._options.api_token_file)
 

@@ -49,7 +49,7 @@ class Agent:
     def __init__(self, options: argparse.Namespace, reach: Callable[[str], Client] | None = None) -> None:
         file: Path | None = options.token_file
         if reach is not None and options.cluster is not None:
-            client = reach(options.cluster)  # with the token of that cluster
+            client = reach(options.cluster)
         else:
             client = Client(options.url, default_port=PORT)
             default = Path(DEFAULT_TOKEN_FILE).expanduser()

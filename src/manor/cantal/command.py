@@ -28,8 +28,10 @@ from manor.config.ports import CANTAL_PORT
 from manor.config.units import format_duration, parse_duration
 from manor.http.client import Client, NoConnection
 
-TEST_ALERT_WITHIN_S: Final = 70.0  # longer than the agent waits for a receiver
-POINTS: Final = 60  # per sparkline
+# This is longer than the agent waits for a receiver.
+TEST_ALERT_WITHIN_S: Final = 70.0
+# A sparkline has this many points.
+POINTS: Final = 60
 
 
 def main(
@@ -46,7 +48,8 @@ def main(
     options = _parser(names=reach is not None).parse_args(argv)
     try:
         run: Callable[[argparse.Namespace, Agent], int] = options.run
-        changes_this_node = run is join or getattr(options, "leave", False)  # never on an arbitrary node
+        # A command that joins or leaves must not be sent to an arbitrary node of the default cluster.
+        changes_this_node = run is join or getattr(options, "leave", False)
         if default_cluster is not None and not (options.url or options.cluster or changes_this_node):
             options.cluster = default_cluster(CANTAL_PORT)
         options.url = options.url or DEFAULT_URL
@@ -212,7 +215,8 @@ def alerts(options: argparse.Namespace, agent: Agent) -> int:
 
 
 def peers(options: argparse.Namespace, agent: Agent) -> int:
-    from manor.cantal.query_client import PeersAnswer  # it imports asyncio
+    # This import is deferred, because it loads asyncio.
+    from manor.cantal.query_client import PeersAnswer
 
     document = agent.get("/v1/peers")
     listing = decode_response(document, PeersAnswer)

@@ -38,7 +38,8 @@ _COMMENT = re.compile(rf"[ \t]*(?:#(?:[ \t]+(HELP|TYPE|UNIT)[ \t]+({_NAME}|{_QUO
 _SERIES = re.compile(rf"[ \t]*({_NAME})?[ \t]*(\{{)?")
 _LABEL = re.compile(rf"[ \t]*([a-zA-Z_][a-zA-Z0-9_]*|{_QUOTED})[ \t]*(?:=[ \t]*({_QUOTED})[ \t]*)?,?")
 _CLOSE = re.compile(r"[ \t]*\}[ \t]*")
-_VALUE = re.compile(r"([-+.0-9a-zA-Z]+)(?:[ \t]+[-+.0-9eE]+)?[ \t]*(?:# \{.*)?\n")  # value, timestamp, exemplar
+# A value may be followed by a timestamp and an exemplar.
+_VALUE = re.compile(r"([-+.0-9a-zA-Z]+)(?:[ \t]+[-+.0-9eE]+)?[ \t]*(?:# \{.*)?\n")
 _ESCAPE = re.compile(r'\\([\\"n])')
 _TEXT_TYPES: Final = ("counter", "gauge", "histogram", "summary", "untyped")
 _TYPES: Final = (*_TEXT_TYPES, "unknown", "info", "stateset", "gaugehistogram")

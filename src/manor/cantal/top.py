@@ -29,7 +29,8 @@ from manor.config.display import format_size, format_table
 
 EVERY_S: Final = 2.0
 FIRST_LOOK_S: Final = 1.0
-HISTORY: Final = 12  # measurements a sparkline shows
+# A sparkline shows this many measurements.
+HISTORY: Final = 12
 WINDOW: Final = "10s"
 HELP: Final = "c CPU  m memory  n name  / filter  q quit"
 

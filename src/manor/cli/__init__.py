@@ -23,7 +23,8 @@ _LEADING_OPTIONS: Final = {"-p": "--project-name", "-f": "--file"} | {
 }
 _LEADING_SWITCHES: Final = ("--dry-run", "--compatibility", "--all-resources")
 
-_GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> name -> entry point, summary
+# Under each heading of the help, a command's name maps to its entry point and its summary.
+_GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "Develop on this machine": {
         "init": ("manor.cli.develop.init:main", "write a compose.yaml for the project in this directory"),
         "up": ("manor.cli.develop.up:main", "run a Compose project on this machine; -d in the background"),
@@ -100,13 +101,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name not in SUBCOMMANDS:
         print(_unknown(name), file=sys.stderr)
         return USAGE
-    if argv is not None:  # a library call must leave its caller's process as it is
+    # A call from Python must leave the caller's process as it is.
+    if argv is not None:
         return _load(name)(rest)
     quick_exit = QuickExit()
     try:
         quick_exit.status = _run_as_program(name, rest)
         return quick_exit.status
-    except KeyboardInterrupt:  # during the imports; a command handles its own
+    except KeyboardInterrupt:
+        # This covers Ctrl-C during the imports. A running command handles it itself.
         return _INTERRUPTED
 
 
@@ -116,7 +119,8 @@ def _run_as_program(name: str, rest: list[str]) -> int:
     with importing():
         preload_msgspec()
     with contextlib.ExitStack() as stack:
-        stack.callback(gc.freeze)  # or the interpreter searches for garbage as it exits
+        # Freezing keeps the interpreter from collecting garbage as it exits.
+        stack.callback(gc.freeze)
         if name == "deploy" and sys.platform == "linux":
             from manor.vagga.standby import standing_by
 

@@ -25,7 +25,8 @@ from manor.config.findings import Finding, Severity, line_of, warn
 from manor.deploy.client import changes, protocol_check
 from manor.http import agent_clock
 
-if TYPE_CHECKING:  # commands that need no cluster start without these imports
+# Commands that need no cluster start faster without these imports.
+if TYPE_CHECKING:
     from manor.cli.project import ProjectSelection
     from manor.deploy.client.connection import Connection
     from manor.deploy.provision.clusters import Cluster
@@ -104,7 +105,8 @@ class Context:
     def reword(self, text: str) -> str:
         """Return a message whose suggested commands repeat the user's `--cluster` and `-f`."""
         if self.options.cluster is not None and self.options.cluster == self._parser.get_default("cluster"):
-            return text  # `setup` and `login` have a cluster without the option
+            # `setup` and `login` have a cluster even if the user has not given the option.
+            return text
         return complete_commands(text, self.options, _common_options)
 
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
@@ -118,7 +120,8 @@ class Context:
 
     def note(self, text: str) -> None:
         """Print a line that is no result, such as what the command waits for."""
-        print(f"{self.reword(text)}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
+        # The text and its newline are written at once, because several threads print.
+        print(f"{self.reword(text)}\n", end="", file=sys.stderr, flush=True)
 
     def warn(self, text: str) -> None:
         warn(self.reword(text))
@@ -137,16 +140,23 @@ class Command(Struct, frozen=True):
 
     name: str
     description: str
-    run: Callable[[Context], int | None] | None = None  # with subcommands: what runs when none is named
-    arguments: Callable[[Parser], object] | None = None  # adds its own options
-    subcommands: Sequence[Command] = ()  # they also take the common options of their parent
-    aliases: Sequence[str] = ()  # of a subcommand
-    cluster: bool = True  # takes --cluster
-    project: bool = False  # takes -p, -f, --env-file and --profile
-    json: str | None = None  # the help of --json, if it takes that
-    interrupted: str | None = None  # advice to print after Ctrl-C, if `changes` has nothing to say
+    # In a command with subcommands, this runs when none of them is named.
+    run: Callable[[Context], int | None] | None = None
+    # This adds the command's own options to the parser.
+    arguments: Callable[[Parser], object] | None = None
+    # Subcommands also take the common options of their parent.
+    subcommands: Sequence[Command] = ()
+    aliases: Sequence[str] = ()
+    # `cluster` adds --cluster, and `project` adds -p, -f, --env-file and --profile.
+    cluster: bool = True
+    project: bool = False
+    # The command takes --json if this help text is set.
+    json: str | None = None
+    # This advice is printed after Ctrl-C, unless `changes` has something to report.
+    interrupted: str | None = None
     epilog: str | None = None
-    intermixed: bool = False  # options may stand between the values of a positional list
+    # If this is set, options may stand between the values of a positional list.
+    intermixed: bool = False
 
     def __call__(self, argv: Sequence[str] | None = None) -> int:
         parser = self.parser()
@@ -179,7 +189,8 @@ class Command(Struct, frozen=True):
             if advice:
                 print(f"{parser.prog}: interrupted; {context.reword(advice)}", file=sys.stderr)
             return INTERRUPTED
-        if status < 0:  # a signal has killed the program that it ran, such as ssh
+        # A negative status means that a signal has killed a child program, such as ssh.
+        if status < 0:
             return 128 - status
         return status
 
@@ -204,9 +215,11 @@ class Command(Struct, frozen=True):
             self.arguments(parser)
         for action in parser._actions:
             if action.nargs == argparse.REMAINDER:
-                action.required = False  # it may be empty, but argparse would list it among the missing arguments
+                # The remainder may be empty, but argparse would list it among the missing arguments.
+                action.required = False
         add = parser.add_argument
-        unset = argparse.SUPPRESS  # a subcommand must not reset an option that was given before its name
+        # A subcommand must not reset an option that was given before its name.
+        unset = argparse.SUPPRESS
         if self.json is not None:
             add("--json", action="store_true", default=unset, help=self.json)
         if self.cluster and (parent is None or parent.cluster):
@@ -289,16 +302,19 @@ def _add_project_options(parser: Parser, prefix: str) -> None:
     def add_list(name: str, flags: Sequence[str], metavar: str, convert: Callable[[str], object], text: str) -> None:
         add(*flags, dest=prefix + name, metavar=metavar, type=convert, action="append", default=[], help=text)
 
-    file_flags = ["--file"] if "-f" in parser._option_string_actions else ["-f", "--file"]  # `logs -f` follows
+    # A command may have its own `-f`, as `logs` does for following the output.
+    file_flags = ["--file"] if "-f" in parser._option_string_actions else ["-f", "--file"]
     add_list("compose_files", file_flags, "FILE", Path, "Compose file; repeat to merge several (default: COMPOSE_FILE)")
     add_list("env_files", ["--env-file"], "FILE", Path, "read variables from this file instead of .env; repeatable")
     add_list("profiles", ["--profile"], "NAME", str, "enable the services of this profile; repeatable")
 
 
 def _project_name(text: str) -> str:
-    if not text:  # `-p "$STAGE"` with an unset variable must not select the default project
+    # `-p "$STAGE"` with an unset variable must not select the default project.
+    if not text:
         raise argparse.ArgumentTypeError("the project name is empty")
-    if ":" in text:  # as in `docker compose run -p 8080:80`
+    # The user probably means a port, as in `docker compose run -p 8080:80`.
+    if ":" in text:
         raise argparse.ArgumentTypeError(f"`{text}` is not a project name; publish ports with `ports` in the file")
     return text
 

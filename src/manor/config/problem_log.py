@@ -32,7 +32,8 @@ class Report:
 
     def __init__(self, dialect: Dialect, warn: Callable[[Problem], None] | None) -> None:
         self.problems: list[Problem] = []
-        self.causes: dict[tuple[str, int], str] = {}  # (file, line) -> the likely cause of any error on that line
+        # This maps a file and a line to the likely cause of any error on that line.
+        self.causes: dict[tuple[str, int], str] = {}
         self._dialect = dialect
         self._warn = warn
 

@@ -10,7 +10,8 @@ from yaml import YAMLError
 from manor.config.errors import Position, shortened
 from manor.config.files import decode_text
 
-_EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")  # line breaks in YAML, but not in every editor
+# YAML treats these as line breaks, but some editors do not.
+_EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")
 
 # fragment of libyaml's message -> our message
 _ADVICE: Final = (

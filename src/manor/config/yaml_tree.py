@@ -33,9 +33,11 @@ from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence
 from manor.config.problem_log import NodeBudget, ParseAborted, Report
 from manor.config.syntax_errors import Lines, decoded, syntax_problem, without_surrogate_escapes
 
-TAG_DIRECTIVES_MAX: Final = 100  # libyaml compares each with all before it
+# The number is limited, because libyaml compares each directive with all earlier ones.
+TAG_DIRECTIVES_MAX: Final = 100
 INCLUDE_TAGS: Final = ("!*Include", "!*IncludeSeq", "!*IncludeMap")
-_OPEN: Final = Scalar("", 1, 1, None, "", True)  # an anchor whose node has not ended yet
+# This stands for an anchor whose node has not ended yet.
+_OPEN: Final = Scalar("", 1, 1, None, "", True)
 
 
 class Includes(Protocol):
@@ -71,8 +73,10 @@ def compose(
         return _Composer(source, lines, file, dialect, report, budget, includes).document(first_document_only)
     except YAMLError as error:
         readable = without_surrogate_escapes(source, error)
-        del report.problems[told:]  # the second pass reports them again
-        if readable is not None:  # JSON escapes non-BMP characters as surrogate pairs; YAML does not
+        # The second pass would report these problems again.
+        del report.problems[told:]
+        # JSON escapes characters outside the BMP as surrogate pairs, which YAML does not accept.
+        if readable is not None:
             try:
                 lines = Lines(readable, file)
                 composer = _Composer(readable, lines, file, dialect, report, budget, includes)
@@ -117,15 +121,18 @@ class _Composer:
         self._report = report
         self._budget = budget
         self._includes = includes
-        self._directive = "\0" if dialect.plain_data else "!*"  # prefix of the tags resolved here
+        # Tags with this prefix are resolved here. No tag begins with a null character.
+        self._directive = "\0" if dialect.plain_data else "!*"
 
     def document(self, first_document_only: bool) -> Node:
-        self._next()  # the start of the stream
+        # The first event is the start of the stream.
+        self._next()
         event = self._next()
         if type(event) is StreamEndEvent:
             return Scalar(self._file, 1, 1, None, "", True)
         root = self._root()
-        self._next()  # the end of the document
+        # The next event is the end of the document.
+        self._next()
         if not first_document_only:
             event = self._next()
             if type(event) is DocumentStartEvent:
@@ -174,7 +181,8 @@ class _Composer:
                 if event.anchor:
                     anchors[event.anchor] = _OPEN
                 continue
-            else:  # the end of a collection
+            else:
+                # The event is the end of a collection.
                 ended, children, anchor = open_nodes.pop(), open_children.pop(), open_anchors.pop()
                 node = self._ended(ended, children)
                 if anchor:

@@ -73,7 +73,8 @@ class Target:
         self.url = url
         self.file = name
         self.last_error: str | None = None
-        self.last_scrape: tuple[float, float] | None = None  # Unix time and duration
+        # This holds the Unix time and the duration of the scrape.
+        self.last_scrape: tuple[float, float] | None = None
         self.metadata: Mapping[str, Metadata] = {}
         ticks = max(1, math.ceil(config.interval * 1000 / interval_ms))
         self.series, self.health = Inbox(ticks), Inbox(ticks)
@@ -87,7 +88,8 @@ class Target:
     def status(self) -> TargetStatus:
         return TargetStatus(
             self._labels,
-            self.url.partition("?")[0],  # the query may hold a secret
+            # The query string is left out, because it may hold a secret.
+            self.url.partition("?")[0],
             self._interval_s,
             self._config.timeout,
             self.last_scrape,
@@ -119,7 +121,8 @@ class Target:
             self.series.put([labels for labels, _ in found], [value for _, value in found], meanings, read_at)
             self.metadata = meanings
             self.last_error = None
-        except (FetchFailed, aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: bad secret or URL
+        except (FetchFailed, aiohttp.ClientError, OSError, ValueError) as error:
+            # A bad secret or URL raises ValueError.
             self.series.put([], [], {})
             reason = f"no answer within {self._config.timeout:g} s" if isinstance(error, TimeoutError) else str(error)
             if self.last_error is None:

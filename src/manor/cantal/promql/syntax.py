@@ -21,8 +21,10 @@ import promql_parser as parser
 from manor.cantal.promql.error_position import locate
 
 TEXT_BYTES_MAX: Final = 64 << 10
-OPERATORS_MAX: Final = 500  # and opening brackets; 5,000 nested ones end the parser's process
-SECONDS_MAX: Final = 1 << 50  # in milliseconds, and moved by any offset, it still fits 64 bits
+# Opening brackets count too, because 5,000 nested ones crash the parser's process.
+OPERATORS_MAX: Final = 500
+# A time up to this limit fits into 64 bits as milliseconds, even with an offset.
+SECONDS_MAX: Final = 1 << 50
 PATTERN_MEMORY_BYTES: Final = 8 << 20
 NAME: Final = "__name__"
 
@@ -101,7 +103,8 @@ class Selector(msgspec.Struct, frozen=True, tag=True):
     matchers: tuple[Matcher, ...]
     range_ms: int | None = None
     offset_ms: int = 0
-    at: At | int | None = None  # ms
+    # A number is a time in milliseconds.
+    at: At | int | None = None
 
 
 class Subquery(msgspec.Struct, frozen=True, tag=True):
@@ -147,7 +150,8 @@ Expression: TypeAlias = Number | Text | Selector | Subquery | Call | Negation | 
 
 def compile_regex(pattern: str) -> Any:
     """The RE2 pattern. Raises BadQuery."""
-    import re2  # installed only on Linux
+    # This library is installed only on Linux.
+    import re2
 
     options = re2.Options()
     options.log_errors = False
@@ -208,7 +212,8 @@ def _parse(text: str) -> Expression:
         return _converted(parser.parse(_SKIPPED.sub(_with_letters, text)))
     except (BadQuery, KeyboardInterrupt, SystemExit):
         raise
-    except BaseException as error:  # a panic of the parser is no Exception
+    except BaseException as error:
+        # A panic in the parser does not derive from Exception.
         raise BadQuery(f"parse error: {error}") from None
 
 
@@ -323,7 +328,8 @@ def _call(tree: Any) -> Expression:
     if name not in FUNCTIONS:
         raise BadQuery(f'parse error: function "{name}" is not enabled: Prometheus calls it experimental')
     arguments = tuple(map(_converted, tree.args))
-    if name == "log10" and kind(arguments[0]) == "scalar":  # the parser lets infinity pass
+    # The parser wrongly accepts infinity as the argument of this function.
+    if name == "log10" and kind(arguments[0]) == "scalar":
         raise BadQuery("parse error: expected type vector in call to function 'log10', got scalar")
     return Call(name, arguments)
 
@@ -365,7 +371,8 @@ def _matchers(tree: Any) -> tuple[Matcher, ...]:
     found = [Matcher(one.name, how[str(one.op).rpartition(".")[2]], one.value) for one in tree.matchers.matchers]
     for matcher in found:
         if matcher.how in (Matching.LIKE, Matching.UNLIKE):
-            with contextlib.suppress(ModuleNotFoundError):  # on a Mac, the parser's own check has to do
+            # RE2 is not installed on macOS, where only the parser checks the pattern.
+            with contextlib.suppress(ModuleNotFoundError):
                 compile_regex(matcher.text)
     named = (Matcher(NAME, Matching.EQUAL, tree.name),) if tree.name else ()
     return (*named, *found)

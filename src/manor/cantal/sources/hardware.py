@@ -69,13 +69,15 @@ class FileSystems:
     def __init__(
         self, proc_root: Path, ignored: Ignored, statvfs: Callable[[str], os.statvfs_result] = os.statvfs
     ) -> None:
-        self.by_device: dict[str, tuple[str, os.statvfs_result]] = {}  # major:minor -> source and usage
+        # This maps a device's `major:minor` to its source and usage.
+        self.by_device: dict[str, tuple[str, os.statvfs_result]] = {}
         # Prefer init's view: systemd's sandboxing makes /usr, /etc and /boot read-only for the agent alone.
         self._mounts = proc_root / ("1" if read_text(proc_root / "1/mountinfo") else "self") / "mountinfo"
         self._ignored = ignored
         self._statvfs = statvfs
         self._answers: dict[str, os.statvfs_result | None] = {}
-        self._asked: dict[str, float] = {}  # those that have not answered yet
+        # This holds the start time of each `statvfs` call that has not returned yet.
+        self._asked: dict[str, float] = {}
         self._slots = threading.Semaphore(STATVFS_THREADS)
 
     def read(self) -> Iterator[Sample]:
@@ -148,7 +150,8 @@ def interfaces(sys_root: Path, ignored: Ignored) -> Iterator[Sample]:
         state = read_text(path / "operstate")
         facts = {name: read_text(path / name) for name in ("address", "broadcast", "duplex", "ifalias")}
         if flags := read_text(path / "flags"):
-            facts["adminstate"] = "up" if int(flags, 16) & 1 else "down"  # IFF_UP
+            # The lowest bit is IFF_UP.
+            facts["adminstate"] = "up" if int(flags, 16) & 1 else "down"
         yield labels_of("node_network_info", facts, device=device, operstate=state), 1.0
         yield labels_of("node_network_up", device=device), float(state == "up")
         for name, file, times in (
@@ -158,12 +161,14 @@ def interfaces(sys_root: Path, ignored: Ignored) -> Iterator[Sample]:
             ("speed_bytes", "speed", 125_000),
         ):
             text = read_text(path / file)
-            if text.isdigit():  # a speed of -1 is an unknown one
+            # The kernel reports an unknown speed as -1.
+            if text.isdigit():
                 yield labels_of(f"node_network_{name}", device=device), float(text) * times
 
 
 _ARRAY = re.compile(r"^(md\S*) *: *(\w+)(.*)((?:\n[ \t]+\S.*)*)", re.MULTILINE)
-_PROGRESS = re.compile(r"(recovery|resync|check|reshape|repair) *= *(?:\S+ *\((\d+)/)?")  # or =DELAYED, =PENDING
+# The numbers are missing if the action is DELAYED or PENDING.
+_PROGRESS = re.compile(r"(recovery|resync|check|reshape|repair) *= *(?:\S+ *\((\d+)/)?")
 ARRAY_STATES: Final = {"recovery": "recovering", "reshape": "recovering", "resync": "resync", "check": "check"}
 
 
@@ -179,7 +184,8 @@ def raid_arrays(text: str) -> Iterator[Sample]:
             required = active = 0
         elif counts := re.search(r"\[(\d+)/(\d+)\]", details):
             required, active = map(int, counts.groups())
-        else:  # raid0 and linear
+        else:
+            # Arrays of the types raid0 and linear show no counts.
             required = members.count("[") - spare
             active = required - failed
         for state, count in (("active", active), ("failed", failed), ("spare", spare)):
@@ -223,7 +229,8 @@ class _Timex(ctypes.Structure):
 _LIBC = ctypes.CDLL(None, use_errno=True)
 TIME_ERROR: Final = 5
 STA_NANO: Final = 0x2000
-SCALED_PPM: Final = 65_536e6  # frequencies are in parts per million, with 16 fractional bits
+# The kernel gives frequencies in parts per million, with 16 fractional bits.
+SCALED_PPM: Final = 65_536e6
 
 
 def clock() -> Iterator[Sample]:
@@ -300,7 +307,8 @@ class TextFiles:
             yield labels_of("node_textfile_scrape_error"), float(failed)
 
     def _parsed(self, path: Path, facts: os.stat_result, tick: Tick) -> list[Sample] | None:
-        if not stat.S_ISREG(facts.st_mode) or facts.st_size > TEXT_FILE_BYTES_MAX:  # a FIFO would block
+        # Reading a FIFO would block.
+        if not stat.S_ISREG(facts.st_mode) or facts.st_size > TEXT_FILE_BYTES_MAX:
             return None
         try:
             meanings, samples = exposition.read(decode_text(path.read_bytes(), "strict"))

@@ -21,10 +21,13 @@ from manor.cantal.promql.syntax import NAME, Matcher, Matching
 
 Ids: TypeAlias = NDArray[np.int32]
 NO_IDS: Final[Ids] = np.zeros(0, np.int32)
-REFUSED: Final = -1  # returned when the series limit is reached
-RESTING_ROUNDS: Final = 3  # expiry rounds, two minutes each, before an id is reused
-REMEMBERED_MATCHERS_MAX: Final = 256  # more than a busy dashboard has
-REMEMBERED_IDS_MAX: Final = 256  # of one selector
+# This is returned in place of an id when the series limit is reached.
+REFUSED: Final = -1
+# An id is reused only after this many expiry rounds of two minutes each.
+RESTING_ROUNDS: Final = 3
+# The caches hold more matchers than a busy dashboard has, but no selection with more than this many ids.
+REMEMBERED_MATCHERS_MAX: Final = 256
+REMEMBERED_IDS_MAX: Final = 256
 
 
 def distinct(ids: NDArray[Any]) -> Ids:
@@ -35,7 +38,8 @@ def distinct(ids: NDArray[Any]) -> Ids:
 class Metadata(NamedTuple):
     """The type and help text of a metric family."""
 
-    type: str  # counter, gauge, histogram, summary, untyped
+    # The type is `counter`, `gauge`, `histogram`, `summary` or `untyped`.
+    type: str
     help: str = ""
 
 
@@ -50,7 +54,8 @@ def _text(text: str) -> str:
     return text if text.isascii() else text.encode("utf-8", "replace").decode()
 
 
-_Postings: TypeAlias = "int | array[int]"  # most label values belong to one series, which needs no array
+# Most label values belong to a single series, which needs no array.
+_Postings: TypeAlias = "int | array[int]"
 
 
 def _listed(postings: _Postings | None) -> Sequence[int]:
@@ -62,22 +67,26 @@ class SeriesTable:
 
     def __init__(self, series_max: int, constant: Mapping[str, str] | None = None) -> None:
         """`constant` labels are on every series, whatever its source says."""
-        self.generation = 0  # incremented when cached ids become invalid
-        self.refused: Counter[str] = Counter()  # by reason
-        self.owned: Counter[Hashable] = Counter()  # series counts by quota owner
+        # The generation is incremented whenever cached ids become invalid.
+        self.generation = 0
+        # Refused series are counted by reason, and stored ones by the owner of their quota.
+        self.refused: Counter[str] = Counter()
+        self.owned: Counter[Hashable] = Counter()
         self.meanings: dict[str, Metadata] = {}
         self._series_max = series_max
         self._constant = tuple((constant or {}).items())
         self._by_id: list[Labels | None] = []
         self._ids: dict[Labels, int] = {}
-        self._owners: list[tuple[Hashable, ...]] = []  # by id
+        self._owners: list[tuple[Hashable, ...]] = []
         self._period = np.ones(1024, np.int32)
         self._free: list[int] = []
         self._resting: deque[list[int]] = deque()
-        self._having: dict[str, dict[str, _Postings]] = defaultdict(dict)  # the inverted index: label -> value -> ids
+        # This inverted index maps a label's name and value to the ids of its series.
+        self._having: dict[str, dict[str, _Postings]] = defaultdict(dict)
         self._remembered: dict[Matcher, tuple[tuple[int, int], Mask]] = {}
         self._selections: dict[tuple[Matcher, ...], tuple[tuple[int, int], Ids]] = {}
-        self._grown = 0  # total number of series ever added
+        # This counts all series that were ever added.
+        self._grown = 0
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -189,7 +198,8 @@ class SeriesTable:
         if matcher.how is Matching.EQUAL and matcher.text:
             lists = [having.get(matcher.text)]
             positive = True
-        else:  # a series without the label has the text ""
+        else:
+            # A series without the label is matched as if its value were empty.
             positive = not test("")
             lists = [ids for text, ids in list(having.items()) if test(text) is positive]
         mask = np.zeros(len(self._by_id), bool) if positive else self._all()

@@ -133,7 +133,8 @@ def _abandon(context: Context) -> None:
     if not context.options.yes:
         effect = f"{volume.node} cannot attach {key}: {volume.error}\nThis will give up the writes since its backup."
         confirm(effect, refusal=f"this gives up the data of {key}; confirm it with --yes", to_type=key)
-        _require_damage(context.agent, key)  # another node may be trying by now
+        # Another node may have begun to attach the volume while the user was answering.
+        _require_damage(context.agent, key)
     with changes.attempt(key, f"the replicated data of {key} is given up"):
         VolumeAccess(context.cluster, context.agent, context.note).apply(AbandonReplicatedVolume(volume=key))
     print(f"{key} counts as lost; restore it with `manor backup restore {key} --lost`")
@@ -176,7 +177,8 @@ def _disable(context: Context) -> None:
             refusal = f"this would {effect}; confirm it with --yes"
             confirm(f"This will {effect}.", refusal=refusal, to_type="disable" if doomed else None)
         access = VolumeAccess(context.cluster, context.agent, context.note)
-        _volumes_to_abandon(context)  # a deployment may have come in between
+        # The check is repeated, because a deployment may have happened in the meantime.
+        _volumes_to_abandon(context)
         changes.made("storage", "replicated storage is partly disabled; repeat the command to complete that")
         nodes.stop_agents(is_ceph_lost=bool(abandoned))
         for key in abandoned:

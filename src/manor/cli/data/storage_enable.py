@@ -122,7 +122,8 @@ def enable(context: Context) -> None:
         plan = storage_plan.plan_storage(wishes, nodes.addresses, facts)
         _review(context, nodes, plan)
         nodes.install(plan.config)
-        _require_other_copies(nodes, plan)  # again: the question and the installation take time
+        # The check is repeated, because the confirmation and the installation take time.
+        _require_other_copies(nodes, plan)
         nodes.start(nodes.build(plan.config))
         _report(context, nodes)
 

@@ -92,7 +92,8 @@ class Volumes:
         return dataclasses.replace(volume, copies=[host for host in volume.copies if host not in own])
 
     def _operation_of(self, name: str) -> tuple[str, Operation]:
-        key = name if "/" in name else find_volume(self._inventory, name).name  # a restore may be creating it
+        # A full name is not looked up, because a restore may still be creating the volume.
+        key = name if "/" in name else find_volume(self._inventory, name).name
         for id, operation in last_operations(self._access).items():
             if key in operation.volumes:
                 return id, operation
@@ -170,7 +171,8 @@ class Volumes:
         volume = find_volume(self._inventory, options.name)
         if options.node not in volume.copies:
             require_report(self._inventory, options.node)
-            if options.node == volume.node and not volume.lost:  # as when an interrupted command is repeated
+            # This happens when an interrupted command is repeated.
+            if options.node == volume.node and not volume.lost:
                 print(f"the copy of {volume.name} on {options.node} is the live one already")
                 verify_volume(self._access, volume.name)
                 return

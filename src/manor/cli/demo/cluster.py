@@ -84,7 +84,8 @@ class Cluster:
         """
         if not 1 <= count <= NODES_MAX:
             raise ManorError(f"a cluster on one machine has 1 to {NODES_MAX} nodes, not {count}")
-        with open(NETWORKS_LOCK, "w") as lock:  # concurrent clusters must not choose the same network
+        # The lock keeps two clusters from choosing the same network.
+        with open(NETWORKS_LOCK, "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             record = plan_nodes(directory, label, count, kept, ipaddress.IPv4Network(free_network()))
             write_record(directory, record)
@@ -156,7 +157,8 @@ class Cluster:
             node.kill(running)
             self._note(name, None)
         self._hang_up(name)
-        with contextlib.suppress(OSError):  # the kernel may have been faster: the link goes with the namespace
+        # The kernel may have deleted the link already, together with the namespace.
+        with contextlib.suppress(OSError):
             netlink.delete_link(self.spec(name).host_link)
         with contextlib.suppress(OSError):
             cgroups.remove(self.spec(name).cgroup)
@@ -223,7 +225,8 @@ class Cluster:
         if self.record.boot_id == process.boot_id():
             for name in self.names:
                 self.kill_node(name)
-            cgroups.kill_all(self.record.cgroup)  # a node that was just starting is not in the record yet
+            # A node that was just starting is not in the record yet.
+            cgroups.kill_all(self.record.cgroup)
         with contextlib.suppress(OSError):
             netlink.delete_link(self.record.bridge)
         with contextlib.suppress(OSError):

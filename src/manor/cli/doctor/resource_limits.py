@@ -39,7 +39,8 @@ def _check(layout: cgroups.Layout, parent: str) -> tuple[Severity, str, str]:
         return Severity.WARNING, f"{kind}, without {', '.join(missing)}: these container limits have no effect", ""
     summary = f"{kind}, with {', '.join(CONTROLLERS)}"
     directory = layout.controllers["cpu"] / parent
-    if not directory.is_dir():  # lithos does not run here
+    # The cgroup is missing if lithos does not run on this machine.
+    if not directory.is_dir():
         return Severity.PASSED, summary, ""
     if layout.kind is cgroups.Kind.V2:
         enabled = (directory / "cgroup.controllers").read_text().split()
@@ -57,7 +58,8 @@ def _check(layout: cgroups.Layout, parent: str) -> tuple[Severity, str, str]:
 def _lithos_cgroup() -> str:
     from manor.lithos.process_config import read_master
 
-    with contextlib.suppress(ManorError, OSError):  # not a node, or a problem that lithos_check reports
+    # Reading fails if this machine is not a node, or for a reason that lithos_check reports.
+    with contextlib.suppress(ManorError, OSError):
         return read_master(MASTER_CONFIG).value.cgroup_name
     return "lithos.slice"
 

@@ -27,7 +27,8 @@ class NodeRow(Struct, frozen=True, kw_only=True):
     """One entry of `manor node list --json`."""
 
     name: str
-    state: str  # as in `/v1/nodes`, `forgotten`, or `unknown` without a leader
+    # The state is one of those in `/v1/nodes`, or `forgotten`, or `unknown` if there is no leader.
+    state: str
     mode: str | None = None
     leader: bool = False
     address: str | None = None
@@ -113,7 +114,8 @@ def _drain(context: Context) -> None:
 def _activate(context: Context) -> None:
     name = _node_name(context, context.options.node)
     print(change_node(context.agent, ActivateNode(node=name)))
-    with contextlib.suppress(ManorError):  # the node is active in any case
+    # The node is already active, so a failure to fetch the notice does not fail the command.
+    with contextlib.suppress(ManorError):
         if notice := rebalancing_notice(context.agent, name):
             print(notice)
 

@@ -54,7 +54,8 @@ def _watch(context: Context) -> None:
         overview = retry(fetch, context.note)
         _print(overview, context.options)
         if overview["leader"] is None:
-            context.connection.leave()  # only this node may be cut off
+            # Another node is tried next, because this one may be the only one that has lost the leader.
+            context.connection.leave()
         time.sleep(REFRESH_S)
 
 
@@ -62,7 +63,8 @@ def _print(overview: Mapping[str, Any], options: argparse.Namespace) -> None:
     if options.json:
         print(json.dumps(overview), flush=True)
     else:
-        text = "\n".join(map(visible, describe(overview, options.cluster)))  # messages may quote a program
+        # Control characters are made visible, because messages may quote a program's output.
+        text = "\n".join(map(visible, describe(overview, options.cluster)))
         print(f"\x1b[H\x1b[J{text}" if options.watch and sys.stdout.isatty() else text, flush=True)
 
 
@@ -72,7 +74,8 @@ def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> d
     try:
         roles = agent.get("/v1/roles", dict[str, object])
     except Refused as error:
-        if error.status != 404:  # no schedule yet, which is among the problems
+        # A 404 means that there is no schedule yet, which the status lists as a problem.
+        if error.status != 404:
             raise
         roles = {}
     problems = fetch_problems(agent).problems
@@ -167,13 +170,15 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
     roles = msgspec.convert(found["roles"], dict[str, RoleInfo])
     for name, role in sorted(roles.items()):
         if role.version is None and role.declared_by == "release" and not role.wanted:
-            continue  # removed
+            # This project has been removed.
+            continue
         text = "" if role.update is None else _describe_update(role.update)
         if role.maintenance_services:
             text = "; ".join(filter(None, [text, f"in maintenance: {', '.join(role.maintenance_services)}"]))
         ready = f"{'?' if from_follower else role.ready}/{role.wanted}"
         rows.append((name, role.version or "-", ready, " ".join(text.split())))
-    is_native = bool(roles) and all(role.declared_by != "release" for role in roles.values())  # all in roles.yaml
+    # A cluster is native if all of its roles are declared in roles.yaml.
+    is_native = bool(roles) and all(role.declared_by != "release" for role in roles.values())
     yield from format_table(("ROLE" if is_native else "PROJECT", "VERSION", "READY", "UPDATE"), rows).splitlines()
 
 

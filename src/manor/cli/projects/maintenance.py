@@ -16,7 +16,8 @@ from manor.model.actions import SetMaintenance
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 
 DEFAULT_PAGE: Final = Path("maintenance.html")
-_EMPTY_PAGE: Final = "\n"  # the leader takes an empty text for no page, and keeps the one before
+# An empty page is sent as a newline, because an empty text makes the leader keep the previous page.
+_EMPTY_PAGE: Final = "\n"
 
 
 def _arguments(parser: Parser) -> None:

@@ -122,7 +122,8 @@ def _add_problems(context: Context, view: ClusterView, services: list[ServiceSta
     """
     listed = {(service.project, service.service): service for service in services}
     projects = {service.project for service in services}
-    has_requests = any(service.published for service in services)  # only the ingress counts them
+    # Only the ingress counts requests, so only published services have request statistics.
+    has_requests = any(service.published for service in services)
     if not has_requests and not any(_is_in_doubt(view.projects[project]) for project in projects):
         return
     try:

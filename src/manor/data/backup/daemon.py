@@ -90,7 +90,8 @@ def take_due_backups(node: Node) -> None:
     expiring = []
     facts = _gather_facts(node)
     for key in sorted(facts.statuses, key=lambda key: key not in facts.databases):
-        if (status := facts.statuses.get(key)) is None:  # it has left during an earlier backup
+        # The volume has left this node during an earlier backup of this loop.
+        if (status := facts.statuses.get(key)) is None:
             continue
         with logging_errors(key):
             if status.running_since is not None:
@@ -102,7 +103,8 @@ def take_due_backups(node: Node) -> None:
                     snapshot = back_up(node, key, backup.set_id)
                     log.info("%s: saved as %s", key, snapshot.id[:8])
                 except BackupFailed as error:
-                    if error.cause == "full":  # or a shorter retention could never free space
+                    # Retention runs despite the failure, or a shorter policy could never free space.
+                    if error.cause == "full":
                         expiring.append(key)
                     raise
                 finally:
@@ -110,9 +112,11 @@ def take_due_backups(node: Node) -> None:
                 expiring.append(key)
             elif status.retention_retry is not None and _is_retry_due(status.retention_retry):
                 expiring.append(key)
-    if not expiring or is_cut_off():  # its copies may be stale by now
+    # A node that is cut off must not expire backups, because its copies may be stale.
+    if not expiring or is_cut_off():
         return
-    if volumes_being_read(node):  # pruning would delete files under the reader
+    # Pruning would delete files that are being read.
+    if volumes_being_read(node):
         for key in expiring:
             if node.status(key).retention_retry is None:
                 node.update_status(key, retention_retry=now_ms())
@@ -160,7 +164,8 @@ def publish_due_times(node: Node) -> None:
         previous = max((time for time in known if not is_future(time, now)), default=None)
         # With only wrong times known, it is due from the start of this hour. A failure is reported in any case.
         due_times[key] = now - now % _HOUR_MS if previous is None else next_due(schedule, "UTC", previous)
-    expected_since = last_due(schedule, "UTC", now - now % _HOUR_MS - LATE_AFTER_MS) or 0  # each change is reported
+    # The time is rounded to the hour, because each change of the result is reported.
+    expected_since = last_due(schedule, "UTC", now - now % _HOUR_MS - LATE_AFTER_MS) or 0
     enabled_at = int(node.config_file.stat().st_mtime * 1000)
     is_expected = expected_since > enabled_at or is_future(enabled_at, now)
     node.publish_due_times(due_times, expected_since if is_expected else 0)
@@ -270,7 +275,8 @@ def main() -> None:
             with logging_errors(task.__name__):
                 task(node)
         time.sleep(TICK_S)
-        node = Node()  # verwalter may only now have written the node's name
+        # The node is read again, because verwalter may have written its name in the meantime.
+        node = Node()
     _CONTINUOUS.stop(node)
     node.publish_due_times({})
 

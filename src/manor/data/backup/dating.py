@@ -54,7 +54,8 @@ def _ordered_times(recorded: Sequence[int], now: int | None) -> list[int]:
 
 def _longest_ordered(times: Sequence[int], indexes: Sequence[int]) -> set[int]:
     """Return as many of the indexes as possible whose times never fall. Among equally many, the later times win."""
-    heads: list[int] = []  # for each length, the best start of a run that long
+    # For each length, this holds the best start of a run of that length.
+    heads: list[int] = []
     following: dict[int, int | None] = {}
     for index in reversed(indexes):
         length = bisect_right(heads, -times[index], key=lambda head: -times[head])

@@ -69,7 +69,8 @@ def load_if_deployed(node: Node, key: str) -> None:
         setup = hashlib.sha256(msgspec.json.encode([target.daemons(), target.restore_command])).hexdigest()
         if failure is not None and failure.setup == setup and not has_passed(RETRY_AFTER_MS, failure.time, now_ms()):
             return
-        if not isolated.services_writing(target):  # the image is still on its way
+        # The service's image has not arrived yet.
+        if not isolated.services_writing(target):
             return
         try:
             _stage(target)
@@ -91,7 +92,8 @@ def _stage(target: Target) -> None:
         if target.path.exists():
             raise ManorError("another command has filled the volume")
         scratch = data.with_name("snapshot")
-        isolated.remove_containers(target)  # of an attempt that was killed
+        # An attempt that was killed may have left containers behind.
+        isolated.remove_containers(target)
         remove_tree(scratch)
         scratch.mkdir(mode=0o700)
         try:

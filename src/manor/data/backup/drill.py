@@ -38,12 +38,14 @@ from manor.host.volumes.disk.volume import Volume
 from manor.model.backup_status import Drill, VolumeBackupStatus
 from manor.model.cron import last_due
 
-FIRST_AFTER_MS: Final = 3_600_000  # since the node first saw the volume, so that a first deployment is left alone
+# The first drill waits this long after the node first sees a volume, so as not to disturb a first deployment.
+FIRST_AFTER_MS: Final = 3_600_000
 RETRY_AFTER_MS: Final = 6 * 3_600_000
 FREE_BYTES_MIN: Final = 1 << 30
 _INTERRUPTIONS_MAX: Final = 3
 _WITHIN_S: Final = 3600.0
-_SECONDS_PER_BYTE: Final = 600 / (1 << 30)  # added for the volume's size
+# A drill's time limit grows with the size of the volume.
+_SECONDS_PER_BYTE: Final = 600 / (1 << 30)
 
 
 def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
@@ -143,7 +145,8 @@ def _restore_and_start(node: Node, target: Target, snapshot: BackupSnapshot, dir
     key = target.key
     scratch = directory / "drill"
     (scratch / "restored").mkdir(parents=True)
-    without_cache = dataclasses.replace(node, directory=scratch)  # as after the loss of this node
+    # The drill runs without restic's cache, as a restore would after the loss of this node.
+    without_cache = dataclasses.replace(node, directory=scratch)
     with recording(node, key):
         fetched = fetch(without_cache, snapshot, scratch / "snapshot")
     notes = prepare(node, target, snapshot, fetched, is_drill=True)

@@ -21,15 +21,18 @@ _DATABASES_AWAITED_MS: Final = 600_000
 class Facts:
     schedule: str
     now: int
-    statuses: Mapping[str, VolumeBackupStatus]  # of this node's volumes
+    # The statuses cover only this node's volumes.
+    statuses: Mapping[str, VolumeBackupStatus]
     pins: Mapping[str, VolumePin]
-    databases: Collection[str]  # the volumes that have one, on any node
+    # These volumes hold a database, on any node.
+    databases: Collection[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DueBackup:
     set_id: str
-    followed: list[int]  # the times of the set's backups of databases so far
+    # These are the times of the database backups that the set has so far.
+    followed: list[int]
 
 
 def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:

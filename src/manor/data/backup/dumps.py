@@ -97,7 +97,8 @@ def feed(target: Target, restored: Restored) -> None:
     volumes = restored.data.with_name("volumes")
     volume, log = volumes / target.name, restored.data.with_name("feed.log")
     volumes.mkdir()
-    if restored.data.stat().st_uid != 0:  # else lithos creates it, with the owner that a new volume gets
+    # If root owns the directory, lithos creates the volume instead, with the owner that a new volume gets.
+    if restored.data.stat().st_uid != 0:
         restored.data.rename(volume)
 
     outside_logs: list[LinkedLog] = []
@@ -119,7 +120,8 @@ def feed(target: Target, restored: Restored) -> None:
     if (failure := isolated.try_service(target, service, volumes, log, load)) is not None:
         output = isolated.quote_last_line(log)
         raise BackupFailed("method", f"cannot load the dump into {service.name.process}: {failure}{output}")
-    for outside_log in outside_logs:  # only this volume is kept
+    # Only this volume is kept, so the database's logs must move into it.
+    for outside_log in outside_logs:
         if not move_log_inside(outside_log, volume, volumes):
             raise _part_outside(outside_log.part)
     require_tables(target, volume, restored.has_tables)
@@ -131,7 +133,8 @@ def describe_unloadable(target: Target) -> str:
     """Return why `feed` would refuse a dump of the running database, or nothing."""
     try:
         _, parts = _split_parts(target.path, inside.containers_using(target))
-    except OSError:  # the server has just exited
+    except OSError:
+        # The server has just exited.
         return ""
     if not parts:
         return ""

@@ -23,7 +23,8 @@ from manor.data.backup.model import RECOVERY_WITHIN_MS
 from manor.data.backup.snapshots import BackupSnapshot, StoredBackup, is_future
 from manor.model.volumes.pin import VolumePin
 
-THIS_CLUSTER: Final = "this"  # in place of its id
+# This word stands for the id of the current cluster.
+THIS_CLUSTER: Final = "this"
 _PERIODS: Final = {"hourly": "%Y%j%H", "daily": "%Y%j", "weekly": "%G%V", "monthly": "%Y%m", "yearly": "%Y"}
 
 
@@ -122,7 +123,8 @@ def expired(
     stale = [snapshot for snapshot in own if snapshot.stale and not snapshot.is_spare]
     kept = _kept_by_policy(valid, keep) | _kept_by_policy(stale, keep) | _ends_of_generations(valid)
     kept |= {earlier.id for later, earlier in pairwise(own) if earlier.is_spare and later.id in kept}
-    kept |= {newest.id for newest in own[:1]}  # a spare whose backup is unfinished
+    # The newest snapshot always stays, because it may be the spare of an unfinished backup.
+    kept |= {newest.id for newest in own[:1]}
     return {snapshot.id for snapshot in own} - kept
 
 

@@ -47,7 +47,8 @@ from manor.lithos.validation.secrets import sandbox_keys, secret_variables
 from manor.model.role_state import Setup
 
 HEALTHY_WITHIN_S: Final = 300.0
-STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
+# A service without a health check counts as healthy if it runs for this long.
+STAYS_UP_S: Final = 15.0
 STOPS_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
 _PROBE_INTERVAL_MAX_S: Final = 5.0

@@ -42,15 +42,18 @@ _SCRIPT_WITHIN_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class DeployedLogins:
-    digest: str  # empty if no variable has a password
+    # The digest is empty if no variable holds a password.
+    digest: str
     superuser: str
-    reads_files: bool  # a password is in a file, so the digest does not cover it
+    # This is true if a password is in a file, which the digest does not cover.
+    reads_files: bool
 
 
 def deployed_logins(target: Target, key: str) -> DeployedLogins:
     """Describe the login variables of a volume's service. `key` is the repository's."""
     variables: Mapping[str, str] = {}
-    with contextlib.suppress(ManorError, OSError, BadSecret):  # a service that cannot run must not prevent a backup
+    # A service that cannot run must not prevent a backup.
+    with contextlib.suppress(ManorError, OSError, BadSecret):
         if (service := isolated.database_service(target)) is not None:
             variables = isolated.environment_of(target, service)
     logins = sorted((name, value) for name, value in variables.items() if value and name in LOGIN_VARIABLES)
@@ -74,14 +77,16 @@ def may_differ(snapshot: BackupSnapshot, deployed: DeployedLogins, *, is_own: bo
 @contextlib.contextmanager
 def without_passwords(volume: Path, directory: str, server: Logins) -> Iterator[None]:
     """Put a file into a staged data directory with which its server asks for no password, for the time of the block."""
-    name, content = server.open_file  # only the isolated copy ever reads it
+    # Only the isolated copy of the database ever reads this file.
+    name, content = server.open_file
     aside = f".{name}.manor"
     with closing_fd(open_beneath_no_symlinks(volume, directory, os.O_DIRECTORY)) as top, contextlib.ExitStack() as undo:
         with contextlib.suppress(FileNotFoundError):
             os.rename(name, aside, src_dir_fd=top, dst_dir_fd=top)
             undo.callback(_put_back, aside, name, top)
         with open(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=top), "wb") as file:
-            undo.callback(remove_tree, name, dir_fd=top)  # unless the image has deleted it, as Bitnami's does
+            # The file may be gone by then, because some images, such as Bitnami's, delete it.
+            undo.callback(remove_tree, name, dir_fd=top)
             owner = os.fstat(top)
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
             file.write(content)
@@ -89,7 +94,8 @@ def without_passwords(volume: Path, directory: str, server: Logins) -> Iterator[
 
 
 def _put_back(aside: str, name: str, directory: int) -> None:
-    with contextlib.suppress(FileNotFoundError):  # the image has deleted it, and would at its next start
+    # If the image has deleted the file, it would do so again at its next start.
+    with contextlib.suppress(FileNotFoundError):
         os.rename(aside, name, src_dir_fd=directory, dst_dir_fd=directory)
 
 
@@ -133,7 +139,8 @@ def try_logins(master: Path, trial: LoginTrial) -> RefusedLogins:
                     wanted=_find_refused(target, container, server, wanted),
                     is_postgres=server.logins.are_roles,
                 )
-    if any(map(running_servers, containers)):  # such as a Redis that shares an env file with the database
+    # Another kind of server runs here, such as a Redis that shares an env file with the database.
+    if any(map(running_servers, containers)):
         return RefusedLogins()
     raise ManorError("its database server is not running")
 

@@ -17,10 +17,14 @@ from manor.model.schedule_parts import BackupCommand, RestoreCommand, RolePart, 
 from manor.model.volumes.node_copies import copy_on
 from manor.model.volumes.pin import RestorePoint
 
-OFF_SITE: Final = "off-site"  # the place of a repository, unless it is a directory on a node's own disk
-RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
-PAUSE_MAX_S: Final = 10.0  # the longest that a `paused` copy freezes a database at a time
-END_OF_TIME_MS: Final = 2**62  # of `--at now`
+# This is the place of every repository except a directory on a node's own disk.
+OFF_SITE: Final = "off-site"
+# For this long, a new or refilled volume may be part of a recovery, so the backups from before it still count.
+RECOVERY_WITHIN_MS: Final = 30 * 86_400_000
+# A `paused` copy freezes a database for at most this long at a time.
+PAUSE_MAX_S: Final = 10.0
+# `--at now` stands for this time.
+END_OF_TIME_MS: Final = 2**62
 
 
 def has_passed(span_ms: int, since: int, now: int) -> bool:
@@ -29,7 +33,8 @@ def has_passed(span_ms: int, since: int, now: int) -> bool:
 
 
 class BackupFailed(ManorError):
-    is_loss = False  # see `BackupFailure`
+    # `BackupFailure` explains this attribute.
+    is_loss = False
 
     def __init__(self, cause: FailureCause, text: str) -> None:
         super().__init__(text)
@@ -53,18 +58,23 @@ class DumpDeferred(Exception):
 class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):
     """What a node has done to a staged database."""
 
-    logins: str = ""  # the names of those that have got the deployed passwords
-    login_failure: str = ""  # why none could
-    has_other_logins: bool = False  # for certain
-    dropped_slots: Sequence[str] = ()  # PostgreSQL's replication slots
+    # These logins were given the deployed passwords. If that failed, `login_failure` says why.
+    logins: str = ""
+    login_failure: str = ""
+    # This is true only if the data is known to have other logins.
+    has_other_logins: bool = False
+    # These replication slots of PostgreSQL were dropped.
+    dropped_slots: Sequence[str] = ()
 
 
 class LoginTrial(msgspec.Struct, frozen=True, kw_only=True):
     """Login variables to try on a running database."""
 
     sandbox: str
-    instances: Sequence[str]  # of its service
-    variables: Mapping[str, str]  # encrypted
+    # These are the instances of the database's service.
+    instances: Sequence[str]
+    # The values are encrypted.
+    variables: Mapping[str, str]
 
 
 class RefusedLogins(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,7 +102,8 @@ class Target:
     path: Path
     schedule: Schedule
     master: Path
-    node: str = ""  # if it is this node's own copy; see `model/volumes/node_copies.py`
+    # The node is set if the volume is this node's own copy (see `model/volumes/node_copies.py`).
+    node: str = ""
 
     @property
     def key(self) -> str:
@@ -139,9 +150,12 @@ class Capture:
     method: str
     service: str = ""
     stream: Callable[[IO[bytes]], None] | None = None
-    excludes: Sequence[str] = ()  # relative to the volume
-    source: Path | None = None  # a copy of the whole volume, to store in its place
-    spare: bool = False  # see ScheduledBackup
+    # These paths are relative to the volume.
+    excludes: Sequence[str] = ()
+    # If this is set, it is a copy of the whole volume, which is stored in its place.
+    source: Path | None = None
+    # A spare is taken along with another backup, by a second method, and is restored only by its id.
+    spare: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,10 +163,12 @@ class Recovery:
     """What PostgreSQL has yet to replay in a downloaded base."""
 
     directory: str
-    position: int  # that it must reach
-    end: int = 0  # that it must not pass
-    timeline: int = 0  # that it must follow, if that is not the base's
-    forked_at: int = 0  # the position at which that one has left the base's
+    # Replay must reach `position`, and must not pass `end`.
+    position: int
+    end: int = 0
+    # If replay must follow another timeline than the base's, these are that timeline and where it branches off.
+    timeline: int = 0
+    forked_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,8 +179,10 @@ class Restored:
     dump: Path | None
     method: str
     service: str
-    time: int = 0  # of the backup, in ms
-    has_tables: bool | None = None  # see DumpBackup
+    # This is the time of the backup, in milliseconds.
+    time: int = 0
+    # `DumpBackup` explains this field.
+    has_tables: bool | None = None
     recovery: Recovery | None = None
 
 

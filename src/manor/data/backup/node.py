@@ -167,7 +167,8 @@ class Node:
                 is_same = is_same and not has_backups
             current = replace(current, since=known.since if is_same else now_ms())
             volumes = backups.volumes
-            if not is_same:  # `verified` stays, so that retention spares it if the old repository is enabled again
+            # `verified` stays, so that retention spares that snapshot if the old repository is enabled again.
+            if not is_same:
                 volumes = {key: replace(status, last_good=None, drill=None) for key, status in volumes.items()}
             if current != backups.repository:
                 self._write_status(replace(backups, volumes=volumes, repository=current))

@@ -30,7 +30,8 @@ class InitRepository(_Request, frozen=True, tag="init"):
 
 
 class CheckRepository(_Request, frozen=True, tag="check"):
-    repository: Repository | None = None  # or the configured one
+    # Without a repository, the configured one is checked.
+    repository: Repository | None = None
 
 
 class ListSnapshots(_Request, frozen=True, tag="list"):
@@ -79,7 +80,8 @@ class CheckUsed(_OnVolume, frozen=True, tag="check-used"):
 
 
 class CatchUp(_Request, frozen=True, tag="catch-up"):
-    project: str = msgspec.field(default="", name="volume")  # or all
+    # An empty name selects all projects.
+    project: str = msgspec.field(default="", name="volume")
 
 
 class ReadNotes(_OnVolume, frozen=True, tag="notes"):
@@ -111,26 +113,34 @@ BackupRequest = (
 
 class Response(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     failure: BackupFailure | None = None
-    unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
-    forbids_deletion: bool = False  # likewise: files can be written to the repository, but not deleted
-    id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
+    # `check` reports why the repository cannot be written to at present, and whether it forbids deleting files.
+    unwritable: BackupFailure | None = None
+    forbids_deletion: bool = False
+    # If backups are enabled, `check` returns the repository's id, and `list` and `status` return the cluster's.
+    id: str = ""
     # See `model/protocol_1.py`.
     is_continuous: bool = False
-    space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
+    # `measure` returns the space that the snapshot needs and the space that the volume has available.
+    space: Space = Space()
 
     # `snapshots` and `continuous` return these two with a struct for each kind of backup.
     records: list[SnapshotRecord] = msgspec.field(name="snapshots", default_factory=list)
     continuous_record: ListingRecord = msgspec.field(name="continuous", default_factory=ListingRecord)
-    restore_points: list[PublishedPoint] = []  # after `list`
-    place: str = OFF_SITE  # likewise: where the repository is
-    current: list[str] = []  # after `catch-up`: the volumes that have not changed since their last increment
-    last_change: int = 0  # after `last-change`: the time of the newest change that the snapshot has
+    # `list` returns the restore points and the place of the repository.
+    restore_points: list[PublishedPoint] = []
+    place: str = OFF_SITE
+    # `catch-up` returns the volumes that have not changed since their last increment.
+    current: list[str] = []
+    # `last-change` returns the time of the newest change in the snapshot.
+    last_change: int = 0
     notes: StagedNotes = StagedNotes()
-    refused: RefusedLogins = RefusedLogins()  # after `try-logins`
-    doubt: str = ""  # after `back-up`, `check-upload` and `check-used`
-    env_backups: list[EnvBackup] = []  # after `list-env`
-    env: ProjectEnv = msgspec.field(default_factory=ProjectEnv)  # after `read-env`
-    unnamed: list[UnnamedData] = []  # after `unnamed-data`
+    refused: RefusedLogins = RefusedLogins()
+    # `back-up`, `check-upload` and `check-used` may return a doubt.
+    doubt: str = ""
+    # These three are the results of `list-env`, `read-env` and `unnamed-data`.
+    env_backups: list[EnvBackup] = []
+    env: ProjectEnv = msgspec.field(default_factory=ProjectEnv)
+    unnamed: list[UnnamedData] = []
     status: NodeBackups = NodeBackups()
 
     @cached_property

@@ -47,15 +47,18 @@ _WATCH_EVERY_S: Final = 0.2
 _VANISHED_LOCK: Final = re.compile(rb"Load\(<lock/.*retrying.*(?:does not exist|no such file)")
 _BLOCK_BYTES: Final = 4096
 _STACK_FRAME: Final = re.compile(r"(?m)^\S+\n\t\S+:\d+$\n?")
-_SSH_OUTPUT: Final = "subprocess ssh: "  # restic's prefix for banners and warnings as well as errors
+# restic puts this prefix before ssh's banners and warnings, as well as before its errors.
+_SSH_OUTPUT: Final = "subprocess ssh: "
 _SSH_FAILED: Final = "unable to start the sftp session"
 _WARNING: Final = re.compile(r"(?i)warning\b|unable to open cache|can not obtain extended attribute")
+# The alternatives match a repository location, an absolute path, the file or host in one of Go's errors, a domain, and
+# a login or host in one of ssh's errors.
 _USERS_NAMES: Final = re.compile(
-    r"\b(?:s3|sftp|https?):\S.*?(?=: |$)"  # a location
-    r"|(?<!\S)/.*?(?=: |$)"  # an absolute path
-    r"|(?<=: )(?:open|[Ll]?stat|read|lookup) .*?(?=: )"  # the file or host in one of Go's errors
-    r"|(?<!\S)[a-z0-9-]+(?:\.[a-z0-9-]+)+"  # a domain
-    r"|(?<!\S)\S+@\S+|\bhost(?:name)? (?!key )\S+"  # a login or host in one of ssh's errors
+    r"\b(?:s3|sftp|https?):\S.*?(?=: |$)"
+    r"|(?<!\S)/.*?(?=: |$)"
+    r"|(?<=: )(?:open|[Ll]?stat|read|lookup) .*?(?=: )"
+    r"|(?<!\S)[a-z0-9-]+(?:\.[a-z0-9-]+)+"
+    r"|(?<!\S)\S+@\S+|\bhost(?:name)? (?!key )\S+"
 )
 _CAUSE_OF_STATUS: Final[dict[int, FailureCause]] = {10: "missing", 11: "locked", 12: "wrong_key"}
 # Before 0.17, restic exits with 1 whatever went wrong, so its messages are all there is. The first match counts.
@@ -63,7 +66,8 @@ _CAUSES: Final[Sequence[tuple[FailureCause, str, str]]] = (
     ("wrong_key", "wrong password", "the recovery key does not open the repository"),
     ("locked", "already locked", "the repository is locked; an abandoned lock is removed after 30 minutes"),
     ("full", "no space left|quota|storage.*full", "the repository or this node's disk is full"),
-    ("full", "Write.*SSH_FX_FAILURE", "the SFTP server cannot write, and is probably full"),  # SFTP has no code for it
+    # SFTP has no error code for a full disk.
+    ("full", "Write.*SSH_FX_FAILURE", "the SFTP server cannot write, and is probably full"),
     (
         "credentials",
         "access denied|access key|signature|permission denied|host key verification",
@@ -134,7 +138,8 @@ def classify(errors: str, status: int = 1) -> BackupFailed:
         if cause == _CAUSE_OF_STATUS.get(status):
             return BackupFailed(cause, f"{text} (restic: {_shortened((fatal or lines)[0])})")
     failure = _match_cause(fatal)
-    if failure is None or _DAMAGE.search(_without_names(lines)):  # an earlier error may explain what looks like damage
+    # An earlier error may explain what looks like damage.
+    if failure is None or _DAMAGE.search(_without_names(lines)):
         failure = _match_cause(lines)
     return failure or BackupFailed("other", f"restic: {'; '.join(map(_shortened, lines[-3:]))}")
 
@@ -159,7 +164,8 @@ def _match_cause(lines: Sequence[str]) -> BackupFailed | None:
         return _shortened(lines[searched.count("\n", 0, found.start())])
 
     for cause, pattern, text in _CAUSES:
-        if cause == "missing" and (found := _DAMAGE.search(searched)):  # any earlier cause would explain it
+        # Damage is checked only here, because any cause earlier in the table would explain it.
+        if cause == "missing" and (found := _DAMAGE.search(searched)):
             return RepositoryDamaged(line_of(found))
         if found := re.search(pattern, searched, re.IGNORECASE):
             return BackupFailed(cause, f"{text} (restic: {line_of(found)})")
@@ -215,7 +221,8 @@ def tags_of(snapshot: SnapshotRecord, kind: str = BACKUP_TAG) -> list[str]:
     if snapshot.size is not None:
         tags.append(f"size={snapshot.size}")
     if snapshot.mount is not None:
-        tags.append(f"mount={quote(msgspec.json.encode(snapshot.mount))}")  # a comma would separate tags
+        # The JSON is quoted, because a comma would separate tags.
+        tags.append(f"mount={quote(msgspec.json.encode(snapshot.mount))}")
     texts = {"release": snapshot.release, "set": snapshot.set_id, "logins": snapshot.logins, "login": snapshot.login}
     tags += [f"{name}={quote(text)}" for name, text in texts.items() if text]
     if snapshot.has_tables is not None:
@@ -274,7 +281,8 @@ def backups_among(snapshots: Sequence[Listed]) -> list[BackupSnapshot]:
 def _mount_of(tag: str) -> MountRecord | None:
     try:
         return msgspec.json.decode(unquote(tag), type=MountRecord)
-    except msgspec.DecodeError:  # the backup is usable without it
+    except msgspec.DecodeError:
+        # The backup is usable without its mount record.
         return None
 
 
@@ -312,7 +320,8 @@ class Restic:
 
         def read(lines: IO[bytes]) -> None:
             for line in lines:
-                if line.endswith(b"\n"):  # or restic was killed
+                # The last line is incomplete if restic was killed.
+                if line.endswith(b"\n"):
                     visit(msgspec.json.decode(line, type=kind))
 
         self.run(["ls", "--json", "--no-lock", "--", id], within_s=TRANSFER_WITHIN_S, read=read)
@@ -328,7 +337,8 @@ class Restic:
             except BackupFailed:
                 if id in self.locks(within_s):
                     raise
-                continue  # it was released meanwhile
+                # The lock was released in the meantime.
+                continue
             with contextlib.suppress(msgspec.DecodeError):
                 if msgspec.json.decode(output, type=_Lock) == _Lock(socket.gethostname(), pid):
                     return id
@@ -346,7 +356,8 @@ class Restic:
         with self._noting_lock():
             while True:
                 try:
-                    if stream is not None:  # it would be written before a restart
+                    # A command with a stream cannot be restarted, because its input would already be consumed.
+                    if stream is not None:
                         return self.run(words, within_s=TRANSFER_WITHIN_S, prepare=prepare, stream=stream)
                     return self._run_restarting(words, TRANSFER_WITHIN_S, prepare)
                 except BackupFailed as error:
@@ -366,7 +377,8 @@ class Restic:
         for _ in range(_RESTARTS_MAX):
             with contextlib.suppress(_LockVanished):
                 return self.run(words, within_s=within_s, prepare=prepare, is_restartable=True)
-            if words != _UNLOCK:  # it may have taken its own by then
+            # The aborted command may have left a lock of its own.
+            if words != _UNLOCK:
                 self._run_restarting(_UNLOCK)
         return self.run(words, within_s=within_s, prepare=prepare)
 
@@ -375,7 +387,8 @@ class Restic:
         """Hold a note during a command that locks the repository. It stays unless the command succeeds."""
         note = self._directory / f"{_LOCK_NOTE}{secrets.token_hex(8)}"
         with contextlib.ExitStack() as held:
-            with contextlib.suppress(OSError):  # the disk may be full
+            # The command runs without the note if the disk is full.
+            with contextlib.suppress(OSError):
                 note.mkdir()
                 held.enter_context(locked_directory(note))
             yield
@@ -445,10 +458,12 @@ class Restic:
                 if is_restartable:
                     _wait_unless_lock_vanishes(child, errors, within_s)
                 child.wait(within_s)
-            except subprocess.TimeoutExpired:  # since 0.17, restic retries most errors for 15 minutes
+            except subprocess.TimeoutExpired:
+                # Since version 0.17, restic retries most errors for 15 minutes.
                 raise _failure_of_retries(errors, within_s) from None
             finally:
-                child.kill()  # before its input ends, or it would store a partial dump
+                # restic is killed before its input is closed, or it would store a partial dump.
+                child.kill()
             output.seek(0)
             errors.seek(0)
             text = errors.read().decode(errors="replace")
@@ -477,7 +492,8 @@ class Restic:
                     "PATH": os.defpath,
                     "TMPDIR": private,
                     "GOGC": "50",
-                    "TZ": "UTC",  # of `--time`
+                    # restic reads `--time` in this time zone.
+                    "TZ": "UTC",
                     "RESTIC_REPOSITORY": repository.location,
                     "RESTIC_PASSWORD": repository.key,
                 },

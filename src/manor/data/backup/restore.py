@@ -34,7 +34,8 @@ from manor.host.volumes.attached import RUNTIME_DIRECTORY
 from manor.host.volumes.disk.volume import Volume
 from manor.model.volumes.space import Space, available_bytes
 
-_NOTES_FILE: Final = "notes.json"  # beside the staged content
+# This file is stored beside the staged content.
+_NOTES_FILE: Final = "notes.json"
 
 
 def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
@@ -96,7 +97,8 @@ def _needed_bytes(node: Node, snapshot: BackupSnapshot) -> int:
         if isinstance(snapshot, CompletedFiles):
             size += max(0, node.restic().restored_size(snapshot.later_files.snapshot) - plan.length)
     if isinstance(snapshot, ReplayedBase):
-        size += 2 * wal_bytes(node.restic(), snapshot.replay)  # the tables grow by about as much
+        # The WAL counts twice, because replaying it grows the tables by about as much.
+        size += 2 * wal_bytes(node.restic(), snapshot.replay)
     return size + loaded if snapshot.is_dump else size
 
 
@@ -108,7 +110,8 @@ def _loads_on_disk(node: Node, snapshot: BackupSnapshot, target: Target, directo
     if not (snapshot.is_dump and target.path.is_relative_to(RUNTIME_DIRECTORY) and target.path.exists()):
         return False
     disk, volume = shutil.disk_usage(directory), shutil.disk_usage(target.path)
-    most = _needed_bytes(node, snapshot) + volume.free  # no more could be copied into the volume
+    # The volume's free space bounds the result, because no more could be copied into it.
+    most = _needed_bytes(node, snapshot) + volume.free
     return most <= available_bytes(disk.free, disk.total)
 
 
@@ -174,13 +177,16 @@ def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_
     target = node.target(key)
     with (
         without_drill(node, key, f"the restore of {key}"),
-        node.locked(key, purpose="the restore") as directory,  # a running backup would block the swap
+        # The lock waits for a running backup, which would block the swap.
+        node.locked(key, purpose="the restore") as directory,
         Volume(target.path).staging(transfer) as data,
     ):
         beside, on_disk = data.with_name("snapshot"), directory / "restore"
-        remove_tree(data)  # an earlier attempt would take space
+        # The files of an earlier attempt would take up space.
+        remove_tree(data)
         data.with_name(_NOTES_FILE).unlink(missing_ok=True)
-        for leftover in filter(Path.exists, (beside, on_disk)):  # of a restore that was killed
+        # A restore that was killed may have left these directories behind.
+        for leftover in filter(Path.exists, (beside, on_disk)):
             isolated.remove_containers(target)
             remove_tree(leftover)
         scratch = on_disk if _loads_on_disk(node, snapshot, target, directory) else beside
@@ -206,5 +212,6 @@ def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_
             check_staged(target)
             deferred.discard(target)
         finally:
-            with logging_errors(f"cannot delete {scratch}"):  # the next restore does
+            # If this fails, the next restore deletes the directory.
+            with logging_errors(f"cannot delete {scratch}"):
                 remove_tree(scratch)

@@ -22,7 +22,8 @@ from manor.data.backup.mount_names import find_renames, rename_snapshots, requir
 from manor.data.backup.snapshots import BackupSnapshot, StoredBackup, is_future
 from manor.model.volumes.node_copies import copy_on, node_of_copy, shared_name
 
-_WITHOUT_ACCOUNTS: Final = ("live", "bgsave")  # methods whose data has no database passwords
+# The data that these backup methods save has no database passwords.
+_WITHOUT_ACCOUNTS: Final = ("live", "bgsave")
 
 
 class NoBackup(ManorError):
@@ -115,7 +116,8 @@ def _with_present_names(request: RestoreRequest, facts: ClusterFacts) -> tuple[R
             request = replace(request, name=new_key)
             snapshots = [snapshot for snapshot in snapshots if snapshot.volume == old_key]
         snapshots = rename_snapshots(snapshots, old_key, new_key)
-        if old_key in pins:  # of the project that is copied: it tells which backups are stale
+        # The pin of the source project tells which of its backups are stale.
+        if old_key in pins:
             pins.setdefault(new_key, pins[old_key])
     return request, replace(facts, snapshots=snapshots, pins=pins)
 
@@ -268,7 +270,8 @@ def place_volumes(
     nodes = {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.condition(key) != "lost"}
     nodes |= {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.pins[key].is_movable}
     nodes |= {key: node_of_copy(key) for key in chosen if node_of_copy(key)}
-    for key in chosen:  # a shipped directory goes where its service runs
+    # A shipped directory goes to the node where its service runs.
+    for key in chosen:
         if hosts := facts.inventory.unwritten.get(key, set()) & live_nodes:
             nodes[key] = min(hosts)
     origins = {key: snapshot.node for key, snapshot in chosen.items() if snapshot is not None}

@@ -15,7 +15,8 @@ from manor.data.backup.history import format_time
 from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles
 from manor.model.schedule_parts import Schedule
 
-FILES: Final = "live"  # the method of a volume without a database
+# This is the backup method of a volume without a database.
+FILES: Final = "live"
 
 
 def scheduled_set(due_at: int) -> str:

@@ -27,7 +27,8 @@ from manor.host.kernel.holes import BLOCK_BYTES, write_sparse
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 
 LARGE_BYTES: Final = 64 << 20
-_NOISE_BYTES: Final = 1 << 20  # the two sizes of a volume without holes differ a little
+# A volume's length and its disk usage differ a little even if it has no holes.
+_NOISE_BYTES: Final = 1 << 20
 _ACL: Final = "system.posix_acl_access"
 _CAPABILITIES: Final = "security.capability"
 
@@ -44,10 +45,12 @@ class _Listed(msgspec.Struct):
 class Download:
     """How to fetch one snapshot."""
 
-    needed_bytes: int  # on disk, at the peak
+    # This is the peak disk usage during the download.
+    needed_bytes: int
     may_have_holes: bool
     streamed: tuple[_Listed, ...] = ()
-    length: int = 0  # of its files, with their holes
+    # This is the total length of the files, including their holes.
+    length: int = 0
 
 
 def plan_download(restic: Restic, snapshot: BackupSnapshot) -> Download:
@@ -136,13 +139,15 @@ class _Streamer:
 
 def _apply_metadata(descriptor: int, entry: TreeEntry) -> None:
     os.fchown(descriptor, entry.uid, entry.gid)
-    with contextlib.suppress(OSError):  # there is one only if the directory has a default
+    # The file has an ACL only if its directory has a default one.
+    with contextlib.suppress(OSError):
         os.removexattr(descriptor, _ACL)
     for attribute in entry.extended_attributes or ():
         try:
             os.setxattr(descriptor, attribute.name, attribute.value or b"")
         except OSError as error:
-            if error.errno != errno.ENOTSUP:  # restic does without them too
+            # restic also skips attributes that the file system does not support.
+            if error.errno != errno.ENOTSUP:
                 raise
     os.fchmod(descriptor, permissions(entry.mode))
     os.utime(descriptor, (entry.mtime.timestamp(), entry.mtime.timestamp()))
@@ -155,7 +160,8 @@ def dig_holes(name: str, directory: int) -> None:
         return
     with contextlib.suppress(OSError), open(os.open(name, os.O_RDONLY, dir_fd=directory), "rb") as file:
         descriptor = file.fileno()
-        if _CAPABILITIES in os.listxattr(descriptor):  # a write would drop them
+        # A write would drop the file's capabilities.
+        if _CAPABILITIES in os.listxattr(descriptor):
             return
         command = ["fallocate", "--dig-holes", f"/proc/self/fd/{descriptor}"]
         subprocess.run(command, pass_fds=[descriptor], capture_output=True, check=False)

@@ -31,10 +31,12 @@ from manor.lithos.validation.results import Instance
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Database:
     target: Target
-    volume: Path  # the staged copy, in a directory of scratch volumes
+    # This is the staged copy, in a directory of scratch volumes.
+    volume: Path
     directory: str
     server: Engine
-    recovers: bool  # it is a PostgreSQL that begins a timeline
+    # This is true for a PostgreSQL that begins a new timeline.
+    recovers: bool
 
 
 def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restored, *, sets_logins: bool) -> StagedNotes:
@@ -95,7 +97,8 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
             try:
                 _await_connections(database, container)
                 notes = StagedNotes(logins=logins.set_logins(database.target, container, server_logins, former_user))
-            except (inside.ContainerStopped, ConnectionError):  # the connection is to the container's init
+            except (inside.ContainerStopped, ConnectionError):
+                # The connection goes to the container's init, so losing it means that the container has exited.
                 raise isolated.Exited from None
             except ManorError as error:
                 notes = StagedNotes(login_failure=str(error))
@@ -160,7 +163,8 @@ def _has_tablespace(data: Path, path: str) -> bool:
 def _await_connections(database: _Database, container: Record) -> None:
     started_at = time.monotonic()
     while True:
-        is_running = _runs_on_it(database, container)  # without authentication, a server may have no port
+        # A server that runs without authentication may not listen on any port.
+        is_running = _runs_on_it(database, container)
         if is_running and databases.takes_connections(database.target, container, database.server, is_listening=False):
             return
         _pause(database, container, started_at, isolated.HEALTHY_WITHIN_S)

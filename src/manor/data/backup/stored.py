@@ -23,7 +23,8 @@ from manor.verwalter.backup_files import read_volume_id
 def list_stored(node: Node) -> list[StoredBackup]:
     found = []
     for file in sorted(node.stored.glob("*/*/[0-9]*")):
-        with contextlib.suppress(ValueError, FileNotFoundError):  # not a backup, or just expired
+        # A file is skipped if it is not a backup, or has just expired.
+        with contextlib.suppress(ValueError, FileNotFoundError):
             time = datetime.strptime(file.name.partition(".")[0], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
             volume, ms = str(file.parent.relative_to(node.stored)), int(time.timestamp() * 1000)
             found.append(
@@ -79,6 +80,7 @@ def fetch(node: Node, snapshot: BackupSnapshot, target: Target, scratch: Path) -
         if name.endswith(".tar.gz"):
             unpack(data, gzip=True, source=file)
             return Restored(data, None, STORED, "")
-        with dump.open("wb") as copy:  # the container gets this file
+        # The dump is copied to the file that the container gets.
+        with dump.open("wb") as copy:
             shutil.copyfileobj(file, copy)
     return Restored(data, dump, STORED, "", snapshot.time)

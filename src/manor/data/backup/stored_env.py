@@ -74,7 +74,8 @@ def list_env_backups(node: Node) -> list[EnvBackup]:
 def read_env_backup(node: Node, id: str) -> ProjectEnv:
     contents: list[bytes] = []
     words = ["dump", "--no-lock", "--", id, f"/{_SNAPSHOT_FILE}"]
-    node.restic().run(words, read=lambda output: contents.append(output.read()))  # through a pipe, not a file
+    # The variables are read through a pipe, so that they are never written to a file.
+    node.restic().run(words, read=lambda output: contents.append(output.read()))
     return msgspec.json.decode(contents[0], type=ProjectEnv)
 
 
@@ -83,4 +84,5 @@ def _env_file(node: Node) -> Path:
 
 
 def _write(content: bytes, sink: IO[bytes]) -> None:
-    write_all(sink.fileno(), content)  # the pipe has no buffer, and may take a part
+    # The pipe is unbuffered, so a single write may take only a part.
+    write_all(sink.fileno(), content)

@@ -35,7 +35,8 @@ from manor.model.views.migrations import release_of_data
 
 def back_up(node: Node, key: str, set_id: str = "") -> BackupSnapshot:
     """Take a snapshot, and record the result in the node's status. Raises ManorError, OSError."""
-    node.config()  # an attempt before `enable` must not become a problem after it
+    # This raises if backups are disabled, so that the attempt is not recorded as a failure.
+    node.config()
     with node.locked(key) as directory:
         node.follow_repository()
         node.follow_pin(key, node.pin(key))
@@ -163,7 +164,8 @@ def _take(node: Node, key: str, work: Path, set_id: str) -> BackupSnapshot:
 
 def _forget_spare(restic: Restic, snapshot_id: str) -> None:
     """Forget the spare of a failed backup, which restic would take for the latest one."""
-    with contextlib.suppress(BackupFailed):  # the backup's own failure is reported
+    # An error here is ignored, because the backup's own failure is reported.
+    with contextlib.suppress(BackupFailed):
         restic.run_unlocking(["forget", snapshot_id])
 
 
@@ -190,7 +192,7 @@ def store(
     if time is not None:
         words.append(f"--time={datetime.fromtimestamp(time / 1000, UTC):%Y-%m-%d %H:%M:%S.%f}")
     if reads_all:
-        words.append("--force")  # read unchanged files too
+        words.append("--force")
     if capture.stream is not None:
         output = restic.run_unlocking([*words, "--stdin", "--stdin-filename=dump"], stream=capture.stream)
     else:
@@ -200,7 +202,8 @@ def store(
     if not summary:
         raise BackupFailed("other", "restic did not report a snapshot")
     unread = (str(message.get("item")) for message in messages if message.get("message_type") == "error")
-    if target.path.resolve() != place:  # its files would look deleted
+    # The files of a detached volume would look as if they had been deleted.
+    if target.path.resolve() != place:
         problem = "the volume was detached during the backup"
     elif path := next((path for path in unread if _is_unreadable(target.path, work, path)), None):
         problem = f"cannot read {path}"
@@ -236,7 +239,8 @@ def apply_retention(node: Node, key: str) -> bool:
     config = node.config()
     restic = node.restic()
     status = node.status(key)
-    protected = tuple(filter(None, (status.snapshot, status.verified)))  # restic 0.14 reports abbreviated ids
+    # These ids are compared as prefixes, because restic 0.14 abbreviates them.
+    protected = tuple(filter(None, (status.snapshot, status.verified)))
     unwanted = history.expired_in_sets(restic.snapshots(), key, config.cluster, node.schedule().all_pins, config.keep)
     expired = sorted(id for id in unwanted if not id.startswith(protected))
     if expired:

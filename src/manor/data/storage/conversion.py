@@ -52,7 +52,8 @@ def end_first_start(root: Path) -> None:
 def unhide(local: Volume) -> None:
     """Undo the first step of `Conversion.switch_in`."""
     hidden = local.hidden(".replicating")
-    if hidden.exists() and local.path.exists():  # it was restored since
+    # If both exist, the volume was restored after it was hidden.
+    if hidden.exists() and local.path.exists():
         local.set_aside(hidden)
     elif hidden.exists():
         rename_durably(hidden, local.path)
@@ -70,7 +71,8 @@ class Conversion:
 
     node: str
     local: Volume
-    root: Path  # of the mounted RBD image
+    # The RBD image is mounted here.
+    root: Path
     key: str
 
     @property
@@ -92,7 +94,8 @@ class Conversion:
 
     def copy_in(self) -> None:
         if not self.local.path.exists():
-            require_live(self.root)  # an earlier leader has had it switched
+            # The volume was already switched under an earlier leader.
+            require_live(self.root)
             return
         size = self.local.size()
         if size > shutil.disk_usage(self.root).total * 0.9:
@@ -132,7 +135,8 @@ class Conversion:
     def copy_out(self, *, final: bool = False) -> None:
         try:
             self._copy_replaced()
-            if self._in_image.path.exists():  # else nothing has used it yet
+            # The path is missing if nothing has used the volume yet.
+            if self._in_image.path.exists():
                 self._copy_to_disk(self._in_image, self.local.hidden(".unreplicating"), final=final)
         except BaseException:
             discard_copy_out(self.local)
@@ -158,7 +162,8 @@ class Conversion:
             self._mark("retired")
         staged = self.local.hidden(".unreplicating")
         if staged.exists():
-            if self.local.path.exists():  # a stale copy from before it was replicated
+            # What is there is a stale copy from before the volume was replicated.
+            if self.local.path.exists():
                 self.local.set_aside(self.local.path)
             self.local.swap_in(staged)
 

@@ -48,7 +48,8 @@ class Holder:
         self._key = volume_of(image) or ""
         self._find_local = find_local
         self._attachment = None if device is None else Attachment(pool, self._key, device)
-        self._places = {Volume(attached_path(self._key))}  # where a backup may be reading it
+        # A backup may be reading the volume in any of these places.
+        self._places = {Volume(attached_path(self._key))}
         self._progress = HeldVolume()
         self._retry_at = 0.0
         self._swap_error = ""
@@ -119,7 +120,8 @@ class Holder:
                 self._serve(is_first_start=True)
             case Stage.LIVE:
                 self._serve()
-                with contextlib.suppress(ManorError, OSError):  # the node's own disk does not matter now
+                # A failure of the node's own disk must not affect a live replicated volume.
+                with contextlib.suppress(ManorError, OSError):
                     discard_copy_out(self._find_local(self._key))
             case Stage.GROWING:
                 self._require_image()
@@ -128,7 +130,8 @@ class Holder:
             case Stage.COPYING_OUT:
                 self._copy_out(assignment.replication.lost_on)
             case Stage.SWITCHING_OUT:
-                self._release()  # the kernel refuses that until every user has gone
+                # The kernel refuses the release until nothing uses the volume.
+                self._release()
                 self._conversion(self._attach()).switch_out()
             case _:
                 raise StorageError("manor on this node is too old; run `manor setup`")

@@ -16,7 +16,8 @@ from manor.host.journal import log
 from manor.model.volumes.replication import PoolHealth
 
 _OBSERVE_EVERY_S: Final = 10.0
-_OBSERVE_DEGRADED_EVERY_S: Final = 4.0  # a failover may be waiting for it
+# A degraded pool is observed more often, because a failover may be waiting for it.
+_OBSERVE_DEGRADED_EVERY_S: Final = 4.0
 _FIREWALL_EVERY_S: Final = 60.0
 
 
@@ -37,7 +38,8 @@ class Observer:
                 health = self._check_own() if self._config.servers else self._check_external()
             except (ManorError, OSError, msgspec.ValidationError) as error:
                 health = PoolHealth(error=str(error))
-                self._stalls.reset()  # no group can peer without the monitors
+                # Placement groups cannot peer without the monitors, so this time does not count as a stall.
+                self._stalls.reset()
             self.health = health if is_reporting else None
             time.sleep(self._pause_s())
 
@@ -53,7 +55,8 @@ class Observer:
         seen = self._pool.observe()
         if (osd := self._stalls.stuck_osd(seen, time.monotonic())) is not None:
             log.warning("a placement group is stuck, so osd.%d peers again", osd)
-            self._pool.monitor("osd down", ids=[str(osd)])  # it keeps running, and rejoins at once
+            # The OSD keeps running, and rejoins at once.
+            self._pool.monitor("osd down", ids=[str(osd)])
         self._scrub_once(seen.repairable_groups(self._server_id))
         return judge_pool(self._config, seen)
 

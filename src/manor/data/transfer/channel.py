@@ -25,7 +25,8 @@ from manor.config.program_errors import first_errors
 from manor.http.client import ClientError
 from manor.http.trust.keys import ClusterKeys
 
-Pass = Literal["send", "send-final", "send-in-place"]  # operations of `verwalter/volume_files.py`
+# These are operations of `verwalter/volume_files.py`.
+Pass = Literal["send", "send-final", "send-in-place"]
 
 _CHUNK_BYTES: Final = 1 << 20
 _IDLE_S: Final = 0.02
@@ -35,13 +36,16 @@ _REQUEST_WITHIN_S: Final = 30.0
 
 class _Chunk(msgspec.Struct, frozen=True, kw_only=True):
     data: bytes = b""
-    is_full: bool = False  # send no data for now
-    status: int | None = None  # the program has exited, and this is the end of its output
+    # This tells the other side to send no data for the moment.
+    is_full: bool = False
+    # The status is set when the program has exited and this chunk ends its output.
+    status: int | None = None
     error: str = ""
 
 
 class _Request(msgspec.Struct, frozen=True, kw_only=True):
-    number: tuple[int, int]  # of the session, and within it
+    # The pair is the number of the session and the number of the request within it.
+    number: tuple[int, int]
     volume: str
     kind: Pass
     chunk: _Chunk
@@ -51,7 +55,8 @@ class _Program:
     """A child process whose pipes never block this one."""
 
     def __init__(self, words: Sequence[str]) -> None:
-        self._errors = os.memfd_create("errors")  # a full disk is a reason to move
+        # Errors are kept in memory, because a full disk may be the reason for the move.
+        self._errors = os.memfd_create("errors")
         pipe = subprocess.PIPE
         self._child = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=self._errors, bufsize=0)
         assert self._child.stdin is not None and self._child.stdout is not None
@@ -89,7 +94,8 @@ class _Program:
                 del self._backlog[: os.write(self._input.fileno(), self._backlog)]
         except BlockingIOError:
             return
-        except BrokenPipeError:  # its exit status tells why
+        except BrokenPipeError:
+            # The program has exited, and its exit status tells why.
             self._backlog.clear()
         if is_last and not self._backlog:
             self._input.close()
@@ -115,7 +121,8 @@ def pull(send: Callable[[bytes], bytes], key: bytes, volume: str, kind: Pass, re
             request = _Request(number=(session, count), volume=volume, kind=kind, chunk=ours)
             response = _send_patiently(send, keys.seal(b"request", msgspec.msgpack.encode(request)))
             theirs = msgspec.msgpack.decode(keys.open(_response_header(request), response), type=_Chunk)
-    if theirs.status or (ours.status and kind != "send"):  # files may vanish during the first pass
+    # The receiver may fail in the first pass, because files can vanish while the volume is in use.
+    if theirs.status or (ours.status and kind != "send"):
         raise ManorError(f"cannot copy {volume}: {'; '.join(filter(None, (theirs.error, ours.error)))}")
 
 

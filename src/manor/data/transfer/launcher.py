@@ -31,7 +31,8 @@ def start(order: Order) -> None:
 
 
 def _run(id: str) -> None:
-    from manor.data.backup.node import Node  # `start` need not wait for these imports
+    # These imports are deferred, so that `start` does not wait for them.
+    from manor.data.backup.node import Node
     from manor.data.transfer.agents import Agents
     from manor.data.transfer.worker import Journal, Worker
     from manor.verwalter.volume_files import own_volumes_file

@@ -19,17 +19,21 @@ class Content(msgspec.Struct, frozen=True, kw_only=True):
     """Where a volume's new content comes from. Without either of the first two, it is empty."""
 
     snapshot: SnapshotRecord | None = None
-    upload: str = ""  # the id of the transfer that has staged it
-    may_defer: bool = False  # see `data/backup/deferred.py`
+    # This is the id of the transfer that has staged the content.
+    upload: str = ""
+    # A dump may be loaded later, once its service is deployed (see `data/backup/deferred.py`).
+    may_defer: bool = False
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
     id: OperationId
     node: str
     steps: list[Step]
-    contents: dict[str, Content] = {}  # by volume, except for a move
+    # This maps each volume to its new content. A move has none.
+    contents: dict[str, Content] = {}
     peers: dict[str, Peer] = {}
-    key: bytes = b""  # encrypts the data between the nodes
+    # This key encrypts the data between the nodes.
+    key: bytes = b""
 
     @property
     def incoming(self) -> list[Step]:

@@ -100,11 +100,13 @@ class Stager:
             snapshot = content.snapshot.parse()
             if isinstance(snapshot, StoredBackup) and snapshot.node != self.node.name:
                 self._download(snapshot)
-            may_defer = content.may_defer and self.node.config_file.exists()  # or no daemon runs that would load it
+            # Loading can be deferred only if backups are enabled, because the backup daemon does it.
+            may_defer = content.may_defer and self.node.config_file.exists()
             save_point(self.node.target(key), self.order.id)
             restore.stage(self.node, snapshot, key, self.order.id, may_defer=may_defer)
         elif content.upload:
-            self.volume(key).require_staged(content.upload)  # before the services are stopped for it
+            # The upload is checked before any service is stopped for it.
+            self.volume(key).require_staged(content.upload)
         else:
             with self.volume(key).staging(self.order.id) as data:
                 remove_tree(data)

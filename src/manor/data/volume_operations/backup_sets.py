@@ -16,7 +16,8 @@ from manor.data.volume_operations.backup_nodes import BackupNodes
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
     volume: str
-    snapshot: BackupSnapshot | None = None  # None without an error: the volume is excluded
+    # If there is neither a snapshot nor an error, the volume is excluded from backups.
+    snapshot: BackupSnapshot | None = None
     error: ManorError | None = None
 
     def describe_success(self) -> str:

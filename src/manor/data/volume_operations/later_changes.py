@@ -23,7 +23,8 @@ class _Planner:
     def __init__(self, nodes: BackupNodes, facts: ClusterFacts) -> None:
         self.facts = facts
         self._nodes = nodes
-        self._last_changes: dict[str, int] = {}  # by the id of a snapshot
+        # The keys are ids of snapshots.
+        self._last_changes: dict[str, int] = {}
 
     def plan(self, request: RestoreRequest) -> RestorePlan:
         """Plan, and again if a backup was still reading files at the moment, now dated by its last change."""

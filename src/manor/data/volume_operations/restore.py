@@ -69,7 +69,8 @@ class Restore:
         snapshots = [step.snapshot for step in plan.steps if step.snapshot is not None]
         backup_nodes = [snapshot.node for snapshot in snapshots if isinstance(snapshot, StoredBackup)]
         steps = [_operation_step(step, facts) for step in plan.steps]
-        nodes.transfer.operations.require_participants(steps, backup_nodes)  # before a node is fenced
+        # This must be checked before any node is fenced.
+        nodes.transfer.operations.require_participants(steps, backup_nodes)
         schedule, releases = nodes.transfer.schedule(), restored_releases(plan, facts)
         plan.warnings += migration_warnings(schedule, releases)
         plan.hazards += migration_hazards(schedule, releases)
@@ -176,7 +177,8 @@ def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
 
 
 def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: bool) -> ClusterFacts:
-    project = request.name.partition("/")[0]  # a volume may have been backed up under another name
+    # The whole project is considered, because a volume may have been backed up under another name.
+    project = request.name.partition("/")[0]
     members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
     schedule = nodes.transfer.schedule()
     pins = schedule.all_pins
@@ -227,7 +229,8 @@ def _unsuitable_nodes(nodes: BackupNodes, key: str, homes: list[str], live_nodes
 def _nodes_with_later_writes(request: RestoreRequest, inventory: Inventory) -> set[str]:
     """Return the nodes that may have writes which the request wants, and the repository lacks as yet."""
     volumes = [volume for key, volume in inventory.volumes.items() if is_selected(key, request.name)]
-    if request.snapshot is None and any(volume.lost for volume in volumes):  # any node may have the second copy
+    # Any node may hold the second copy of a lost volume's WAL.
+    if request.snapshot is None and any(volume.lost for volume in volumes):
         return inventory.live_nodes
     if request.at is not None:
         return inventory.live_nodes.intersection(volume.node for volume in volumes)

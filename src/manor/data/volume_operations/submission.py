@@ -31,7 +31,8 @@ from manor.model.volumes.node_copies import shared_name
 from manor.model.volumes.operation import Operation, Phase, Step, running_on
 
 _START: Final[Call[Order, str]] = Call(name="start-transfer", response=str)
-_LEADER_WITHIN_S: Final = 300.0  # an operation outlasts the reboot of a node that the majority needs
+# This is long enough for an operation to survive the reboot of a node that the majority needs.
+_LEADER_WITHIN_S: Final = 300.0
 
 
 class OperationFailed(ManorError):

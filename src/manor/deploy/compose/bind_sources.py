@@ -42,7 +42,8 @@ _SYSTEM_TREES: Final = (
     "/var/lib/cantal", "/var/lib/containerd", "/var/lib/containers", "/var/lib/dbus", "/var/lib/docker",
     "/var/lib/kubelet", "/var/lib/lithos", "/var/lib/manor", "/var/lib/verwalter",
 )  # fmt: skip
-_COMMON_PLACES: Final = ("..", "/var/cache", "/var/lib", "/var/log", "/var/www")  # besides /srv, /opt and the like
+# Unrelated directories share these parents, as they do top-level ones such as /srv and /opt.
+_COMMON_PLACES: Final = ("..", "/var/cache", "/var/lib", "/var/log", "/var/www")
 _SYSTEM_PATH: Final = re.compile(r"(~|/root|/home(/[^/]+)?)|.*/\.(ssh|gnupg|aws|kube|docker)(/.*)?")
 _FILE_NAME: Final = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|json|xml|env|key|pem|crt|sock|sh|sql|txt|log|db)")
 _PROJECT_FILE_NAME: Final = re.compile(rf"{_FILE_NAME.pattern}|.+\.(html|php|py|rb|properties|sqlite3?)|Caddyfile")
@@ -63,7 +64,8 @@ class Source(Struct, frozen=True):
     path: Path
     key: str
     kind: Kind
-    name: str = ""  # of its volume, if that is not the one of a new directory
+    # The name of the volume is set only if it differs from the one that a new directory would get.
+    name: str = ""
     is_file: bool = False
 
     @property
@@ -98,7 +100,8 @@ def _has_files(directory: Path) -> bool:
 
 def _has_server_files(names: set[str]) -> bool:
     """Return whether these are the files of a database server. Merged into a live database, they would corrupt it."""
-    from manor.host.databases.engines import RABBITMQ, servers_in  # only a project with mounts needs that table
+    # This import is deferred, because only a project with mounts needs the table.
+    from manor.host.databases.engines import RABBITMQ, servers_in
 
     return bool(servers_in(names)) or PurePosixPath(RABBITMQ.default).name in names
 
@@ -303,7 +306,8 @@ class BindSources:
             return True
         if outer.kind is Kind.DATA:
             return inner.kind is Kind.DATA or (inner.kind is Kind.CONTENT and self.sign_of_data(inner.path) is not None)
-        if self._history.exists(outer.volume):  # the service may have written there
+        # The service may already have written to that path in the outer volume.
+        if self._history.exists(outer.volume):
             return True
         return inner.kind is not Kind.DATA and os.path.exists(inner.path)
 

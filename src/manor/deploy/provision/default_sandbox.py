@@ -25,7 +25,8 @@ from manor.lithos.process_config import (
 SANDBOX: Final = "lithos/default-sandbox.yaml"
 SETTINGS: Final = "verwalter/verwalter.yaml"
 OPTION: Final = "roles-from-releases"
-EARLIER_PORTS: Final = "allow-published-ports: [80, 443, 1024-32767]\n"  # the default before `direct-ports`
+# This line was the default before `direct-ports` existed.
+EARLIER_PORTS: Final = "allow-published-ports: [80, 443, 1024-32767]\n"
 
 
 def default_sandbox_files(private_key: str, read: Callable[[str], bytes | None]) -> dict[str, bytes]:
@@ -58,7 +59,8 @@ def _with_option(content: bytes) -> bytes:
         text = decode_text(content, "strict")
         root = yaml.compose(text, yaml.SafeLoader)
     except (UnicodeError, yaml.YAMLError):
-        return content  # validation reports it
+        # Validation reports the broken file later.
+        return content
     if root is None or root.value == "":
         at, indent = len(text), 0
     elif not isinstance(root, yaml.MappingNode) or OPTION in (

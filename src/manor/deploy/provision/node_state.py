@@ -40,27 +40,37 @@ class Peer(msgspec.Struct, frozen=True):
     hostname: str
     addresses: tuple[str, ...]
     available: bool
-    id: str = ""  # its machine id
+    # This is the peer's machine id.
+    id: str = ""
 
 
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     name: str
-    hostname: str = ""  # differs from `name` if it has changed since the node joined
+    # The hostname differs from `name` if it has changed since the node joined.
+    hostname: str = ""
     machine_id: str = ""
     protocol: int = PROTOCOL
-    record: Record | None = None  # None until this release has set it up
+    # The record is None until this release has set up the node.
+    record: Record | None = None
     cluster_keys: tuple[str, ...] = ()
-    tokens: tuple[TokenEntry, ...] | None = None  # None if the file is missing or empty
-    secret_keys: dict[str, tuple[str, ...]] = {}  # by path
-    sandboxes: dict[str, str] = {}  # the path of each one's key
+    # This is None if the token file is missing or empty.
+    tokens: tuple[TokenEntry, ...] | None = None
+    # The keys are listed by the path of their file, and `sandboxes` maps each sandbox to such a path.
+    secret_keys: dict[str, tuple[str, ...]] = {}
+    sandboxes: dict[str, str] = {}
     node_key: str = ""
-    options: dict[str, str] = {}  # that setup wrote to /etc/default
-    addresses: tuple[str, ...] = ()  # of its interfaces
+    # Setup wrote these options to /etc/default.
+    options: dict[str, str] = {}
+    # These are the addresses of the node's network interfaces.
+    addresses: tuple[str, ...] = ()
     peers: tuple[Peer, ...] = ()
-    daemon_options: str = ""  # /etc/default/cantal
-    wireguard: str = ""  # manor0.conf without the private key
-    has_etc: bool = False  # an administrator has installed a scheduler or sandboxes
-    has_fixed_roles: bool = False  # verwalter.yaml does not mention `roles-from-releases`
+    # These two hold the text of /etc/default/cantal, and of manor0.conf without its private key.
+    daemon_options: str = ""
+    wireguard: str = ""
+    # This is true if an administrator has installed a scheduler or sandboxes.
+    has_etc: bool = False
+    # This is true if verwalter.yaml does not mention `roles-from-releases`.
+    has_fixed_roles: bool = False
 
     @property
     def is_blank(self) -> bool:

@@ -55,9 +55,11 @@ def reload_agents(keys: Sequence[str]) -> None:
     """Make cantal and verwalter read their keys and tokens, and wait until they accept all of `keys`."""
     for unit, port, purpose in (("cantal", CANTAL_PORT, "peer"), ("verwalter", VERWALTER_PORT, "node-report")):
         if _systemctl("is-active", unit).stdout == "activating\n":
-            _systemctl("reload", unit)  # systemd merges this into the start, which may have read the old files
+            # systemd merges this reload into the start, which may have read the old files, so a second one follows.
+            _systemctl("reload", unit)
         if _systemctl("reload", unit).returncode != 0:
-            continue  # it is not running, and reads them when it starts
+            # The agent is not running, and will read the files when it starts.
+            continue
         for _ in polls(RELOADED_WITHIN_S, 0.1):
             if not any(_rejects(port, purpose, key) for key in keys):
                 break
@@ -146,12 +148,14 @@ class NodeStore:
             changed += self._write(TOKENS, None if is_current else tokens_file(record).encode(), owner="verwalter")
             is_current = not keys or (state.cluster_keys[:1], set(state.cluster_keys)) == (keys[:1], set(keys))
             key_file = None if is_current else cluster_key_file(record).encode()
-            if state.is_blank:  # the key comes last, because it makes the machine a node
+            # The key is written last, because it is what makes the machine a node.
+            if state.is_blank:
                 changed += self._write_record(record)
                 return changed + self._write(CLUSTER_KEY, key_file, owner="verwalter")
             changed += self._write(CLUSTER_KEY, key_file, owner="verwalter")
             if changed or record != state.record:
-                self._reload(keys if len(keys) > 1 else ())  # in a rotation, the next step relies on it
+                # During a rotation, the next step relies on the agents accepting every key.
+                self._reload(keys if len(keys) > 1 else ())
             if record != state.record or not self.path(SEALED).exists():
                 changed += self._write_record(record)
             return changed

@@ -49,7 +49,8 @@ class SshNodes:
         """Treat the hosts in `leaving` as unreachable without an attempt, which takes long if they are down."""
         self._cluster = cluster
         self._leaving = {name for host in leaving for name in (host.login.rpartition("@")[2], host.name, host.address)}
-        self._connections: dict[str, str | None] = {}  # by login: why it failed
+        # This maps each login to the reason why connecting failed, or to None if it succeeded.
+        self._connections: dict[str, str | None] = {}
 
     def read(self, logins: Sequence[str]) -> Mapping[str, NodeState | str]:
         for login in logins:
@@ -99,7 +100,8 @@ class SshNodes:
         others |= {state.name: login for login, state in survey.joining.items()}
         logins = [*members, *(others[name] for name in sorted(others))]
         with contextlib.ExitStack() as stack:
-            for batch in (logins[:1], logins[1:]):  # the first lock decides, so that one of two rivals wins
+            # The first lock is taken alone, so that one of two competing commands wins.
+            for batch in (logins[:1], logins[1:]):
                 in_parallel(lambda login: stack.enter_context(self._lock(login)), batch)
             yield
 
@@ -138,7 +140,8 @@ def this_user() -> tuple[str, str]:
     """Return the names of the local user and of this computer."""
     try:
         return getpass.getuser(), socket.gethostname()
-    except (KeyError, OSError):  # a container's user may have no name
+    except (KeyError, OSError):
+        # A container's user may have no name.
         return "unknown", socket.gethostname()
 
 
@@ -164,7 +167,8 @@ def _parse_state(values: Mapping[str, bytes]) -> NodeState:
 
     try:
         peers = msgspec.json.decode(values.get("peers", b""), type=_Peers).peers
-    except msgspec.MsgspecError:  # cantal is not running
+    except msgspec.MsgspecError:
+        # The response cannot be decoded if cantal is not running.
         peers = ()
     settings = parse_options(values.get("/etc/verwalter/verwalter.yaml", b""))
     return replace(

@@ -23,7 +23,8 @@ from manor.model.volumes.replication import COPIES, PoolHealth
 DISK_MIN: Final = 2 << 30
 ROUND_TRIP_MAX_MS: Final = 10.0
 _ROUND_TRIP_USUAL_MS: Final = 2.0
-_MEMORY_MIN: Final = 7 << 30  # what the kernel leaves of 8 GB
+# The kernel leaves about this much of a machine with 8 GB.
+_MEMORY_MIN: Final = 7 << 30
 _MEMORY_MIN_SMALL: Final = 7 << 29
 _RELEASE_MIN: Final = 16
 
@@ -41,8 +42,10 @@ class Wishes:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoragePlan:
     config: StorageConfig
-    fresh: list[str]  # the nodes that get an empty copy
-    given_up: str | None = None  # the node whose copy is deleted
+    # These nodes get an empty copy.
+    fresh: list[str]
+    # This node's copy is deleted.
+    given_up: str | None = None
 
     def risk(self, health: PoolHealth) -> str | None:
         """Return why the copy on `given_up` is still needed, or None.
@@ -106,7 +109,8 @@ def plan_storage(wishes: Wishes, addresses: Mapping[str, str], facts: Mapping[st
             f"without the copy on {' and '.join(lost)}, fewer than two would be left; replace one node at a time. "
             "If two are gone for good, run `manor storage disable --abandon-volumes`, and restore a backup"
         )
-    if not before.is_formed and lost:  # an attempt has failed, and its monitors expect each other
+    # An earlier attempt has failed and its monitors expect each other, so the plan starts from scratch.
+    if not before.is_formed and lost:
         before = replace(_new_config(addresses, facts, is_retry=True), serial=before.serial)
         kept = {}
     fresh = {
@@ -171,7 +175,8 @@ def _keeps_copy(name: str, wishes: Wishes, before: StorageConfig, node: NodeFact
         return False
     if server.is_built:
         return node.server_id == server.id and name != wishes.rebuild
-    return _wished_disk(name, wishes) in (None, server.disk)  # an interrupted command goes on
+    # An interrupted command is resumed, unless another disk is requested.
+    return _wished_disk(name, wishes) in (None, server.disk)
 
 
 def _wished_disk(name: str, wishes: Wishes) -> Disk | None:

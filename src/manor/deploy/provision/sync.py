@@ -58,7 +58,8 @@ def catch_up(store: NodeStore, name: str, fetch: Callable[[str], bytes | None] =
             break
     merged = reduce(merge_records, records, own)
     changed = store.install(merged) if merged != own else []
-    for sealed in unreadable:  # after the merge, which may show that the sender is no member any more
+    # Notices are read after the merge, which may show that their sender has left the cluster.
+    for sealed in unreadable:
         if (notice := open_notice(sealed, merged, store.node_key())) and notice.name == name:
             changed += store.note_removal(notice)
     if not records and (notice := probe_removal(own, name, store.node_key())):

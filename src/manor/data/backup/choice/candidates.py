@@ -34,15 +34,19 @@ def continuous_candidates(listing: Listing, at: int | None, pins: Mapping[str, V
 class VolumeBackups:
     """What is known of one volume name."""
 
-    snapshots: Sequence[BackupSnapshot]  # those that the request may use, with its `continuous_candidates`
+    # These are the snapshots that the request may use, including its `continuous_candidates`.
+    snapshots: Sequence[BackupSnapshot]
     continuous: Listing
     points: Sequence[PublishedPoint]
     cluster: str
-    pin: VolumePin | None  # in that cluster
-    is_live: bool  # there
-    is_current: bool  # it has not changed since its last increment
+    # The pin and `is_live` describe the volume in `cluster`.
+    pin: VolumePin | None
+    is_live: bool
+    # A volume is current if it has not changed since its last increment.
+    is_current: bool
     now: int
-    asked_at: int  # the nodes have uploaded what they had at this time
+    # The nodes have uploaded everything that they had at this time.
+    asked_at: int
 
     @cached_property
     def _traced(self) -> list[BackupSnapshot]:

@@ -24,8 +24,10 @@ _Condition = Literal["live", "lost", "new"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreRequest:
-    name: str  # PROJECT or PROJECT/VOLUME, as it was backed up
-    into: str | None = None  # another project
+    # The name is PROJECT or PROJECT/VOLUME, as it was when the backup was taken.
+    name: str
+    # This names the project to restore into, if that is a different one.
+    into: str | None = None
     at: int | None = None
     snapshot: str | None = None
     from_cluster: str | None = None
@@ -44,22 +46,29 @@ class RestoreRequest:
 class ClusterFacts:
     id: str
     now: int
-    asked_at: int | None = None  # when the nodes were told to upload what they had, if that was before `now`
-    snapshots: Sequence[BackupSnapshot]  # off-site and stored
+    # The nodes were told to upload their latest writes at this time, if that was before `now`.
+    asked_at: int | None = None
+    # These include both off-site and stored backups.
+    snapshots: Sequence[BackupSnapshot]
     pins: Mapping[str, VolumePin]
     inventory: Inventory
     excluded: Collection[str] = ()
-    draining: Collection[str] = ()  # or in maintenance
-    move_sources: Mapping[str, str] = field(default_factory=dict)  # volume -> the source of its unfinished move
-    mounts: Sequence[MountRecord] = ()  # of the running release of the project that is restored into
+    # These nodes are draining or in maintenance.
+    draining: Collection[str] = ()
+    # This maps each volume with an unfinished move to the node that it is leaving.
+    move_sources: Mapping[str, str] = field(default_factory=dict)
+    # These are the mounts of the target project's running release.
+    mounts: Sequence[MountRecord] = ()
     restore_points: Sequence[PublishedPoint] = ()
     continuous: Listing = field(default_factory=Listing)
-    place: str = OFF_SITE  # of the repository
-    current: Collection[str] = ()  # the volumes that have not changed since their last increment
-    periods: Mapping[str, Sequence[Period]] = field(default_factory=dict)  # of the backed-up project's releases
-    unsuitable: Mapping[str, Collection[str]] = field(
-        default_factory=dict
-    )  # lost volume -> nodes its services rule out
+    # This says where the repository is.
+    place: str = OFF_SITE
+    # These volumes have not changed since their last increment.
+    current: Collection[str] = ()
+    # These are the periods in which the releases of the backed-up project ran.
+    periods: Mapping[str, Sequence[Period]] = field(default_factory=dict)
+    # This maps each lost volume to the nodes on which its services cannot run.
+    unsuitable: Mapping[str, Collection[str]] = field(default_factory=dict)
 
     def restore_point(self, key: str, snapshot: BackupSnapshot) -> RestorePoint | None:
         """Return the latest restore point of a volume, in this cluster or the one that took `snapshot`."""
@@ -126,7 +135,8 @@ class ClusterFacts:
 class RestoreStep:
     volume: str
     node: str
-    snapshot: BackupSnapshot | None  # None: it starts empty
+    # Without a snapshot, the volume starts empty.
+    snapshot: BackupSnapshot | None
     replaces: _Condition
 
 

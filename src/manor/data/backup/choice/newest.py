@@ -15,7 +15,8 @@ from manor.model.volumes.pin import VolumePin
 class Choice:
     snapshot: BackupSnapshot | None
     warnings: Sequence[str] = ()
-    hazards: Sequence[str] = ()  # see `RestorePlan`
+    # A hazard needs the user's consent, as in `RestorePlan`.
+    hazards: Sequence[str] = ()
 
 
 def find_newest(

@@ -38,7 +38,8 @@ def refuse_unsaved_content(
     if origin is None:
         return
     following = min((snapshot for snapshot in known if snapshot.origin >= origin), key=attrgetter("time"), default=None)
-    if following is not None and following.time <= at:  # it was passed over for a reason of its own
+    # The new content has a backup by then, which was skipped for another reason.
+    if following is not None and following.time <= at:
         return
     event = "got other content" if volume_ids[origin] == chosen.volume_id else "was created again"
     if following is not None and following.origin == origin:
@@ -61,7 +62,8 @@ def refuse_gap(
 
     The arguments are those of `refuse_unsaved_content`.
     """
-    needed = at - 999 if at == _end_of_second(at) else at  # `manor backup list` shows the last second, whole or not
+    # `manor backup list` shows the last second even if the WAL covers only a part of it.
+    needed = at - 999 if at == _end_of_second(at) else at
     if not isinstance(chosen, ReplayedBase) or chosen.replay.moment is None or chosen.replay.moment >= needed:
         return
     known = _known_backups(chosen, snapshots, listing)

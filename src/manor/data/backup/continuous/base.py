@@ -27,7 +27,8 @@ from manor.data.backup.node import Node, now_ms
 from manor.data.backup.pending_swap import is_being_replaced
 from manor.data.backup.snapshots import BASE, BaseBackup
 
-NEW_BASE_FILE: Final = "new-base"  # in a volume's private directory: `manor backup now` asks for one
+# `manor backup now` requests a new base by creating this file in the volume's private directory.
+NEW_BASE_FILE: Final = "new-base"
 _BASE_EVERY_MS: Final = 86_400_000
 _RETRY_AFTER_S: Final = 60.0
 

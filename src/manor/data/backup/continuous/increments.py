@@ -28,8 +28,10 @@ from manor.host.volumes.replaced import replaced_contents
 from manor.model.backup_status import UNSAFE
 from manor.model.volumes.pin import VolumePin
 
-EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five minutes
-_REST_FACTOR: Final = 10  # a volume rests this many times as long as its backup has taken
+# This leaves a minute for the backup itself, so that there is an increment every five minutes.
+EVERY_S: Final = 240.0
+# The pause between increments is at least this many times as long as the last one took.
+_REST_FACTOR: Final = 10
 _OVERDUE_AFTER_RESTS: Final = 3
 _STATE_FILE: Final = "increment.json"
 
@@ -37,11 +39,14 @@ _STATE_FILE: Final = "increment.json"
 class Increment(msgspec.Struct, frozen=True, kw_only=True):
     """The result of looking at a volume."""
 
-    protected_until: int | None = None  # None: it gets no increments
+    # This is None if the volume gets no increments.
+    protected_until: int | None = None
     rest_s: float = EVERY_S
     obstacle: str = ""
-    sequence: int = 0  # of the increment that has that state
-    has_stored_files: bool = False  # it has taken one, of files that may have changed while they were read
+    # This is the number of the increment that holds the protected state.
+    sequence: int = 0
+    # This is true if a new increment was taken, whose files may have changed while they were read.
+    has_stored_files: bool = False
 
 
 class _State(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,8 +54,9 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int = 0
     checked_at: int = 0
     rest_s: float = EVERY_S
-    last: SnapshotRecord | None = None  # the last increment, without its id and time
-    inode: int = 0  # of the directory that it was taken of
+    # These are the last increment, without its id and time, and the inode of the directory that it saved.
+    last: SnapshotRecord | None = None
+    inode: int = 0
 
     def gap_until(self, time: int) -> int:
         """Return the `gap_since` of an increment at this time."""
@@ -119,7 +125,8 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     try:
         _store(node, dataclasses.replace(target, path=replaced), snapshot, work, ended_at)
     except BackupFailed as error:
-        if error.cause != "method":  # the repository may recover, but this content stays as it is
+        # A retry can help after a failure of the repository, but not if the content itself is the cause.
+        if error.cause != "method":
             raise
         log.warning("%s: %s is not backed up: %s", snapshot.volume, replaced, error)
     remove_tree(work)

@@ -24,9 +24,11 @@ from manor.data.backup.sparse_files import dig_holes
 from manor.host.backup_settings import TRANSFER_WITHIN_S
 from manor.host.kernel.files import remove_tree
 
-_PATTERNS_AT_ONCE: Final = 400  # of up to 4 KiB each, in a command line of 2 MiB
+# A pattern has up to 4 KiB, and a command line holds 2 MiB.
+_PATTERNS_AT_ONCE: Final = 400
 _PATTERN_RUNS_MAX: Final = 5
-_SPARSE_BYTES_MIN: Final = 1 << 20  # each such file costs a process
+# Smaller files are not made sparse, because each one costs a process.
+_SPARSE_BYTES_MIN: Final = 1 << 20
 
 
 def last_change(restic: Restic, snapshot: BackupSnapshot) -> int:
@@ -50,7 +52,8 @@ def apply_later_files(restic: Restic, earlier: SnapshotFiles, later: LaterFiles,
     witnesses = {"": None, later.snapshot: following}
     witness = witnesses.get(later.witness, SnapshotFiles(restic, later.witness))
     changes = Comparison(earlier=earlier, later=following, witness=witness, moment=later.moment).changes()
-    for change in changes:  # first, to free their space
+    # Outdated files are removed first, to free their space.
+    for change in changes:
         _make_way(change, data)
     files = {change.path: change.file for change in changes if change.file and change.file.type != "dir"}
     for includes in _includes(list(files), sum(1 for _ in following.top.walk())):

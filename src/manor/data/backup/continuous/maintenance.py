@@ -85,7 +85,8 @@ def upload_wal(node: Node, project: str) -> None:
     for request in requests:
         request.touch()
     for copy in second_copy.find_copies(node, project):
-        with contextlib.suppress(FileNotFoundError):  # it has just been uploaded
+        # The copy is missing if it has just been uploaded.
+        with contextlib.suppress(FileNotFoundError):
             second_copy.upload_copy(node, copy)
     wait_for(lambda: not any(request.exists() for request in requests), _CAUGHT_UP_WITHIN_S, 0.1)
 
@@ -114,7 +115,8 @@ def catch_up(node: Node, project: str) -> list[str]:
         with contextlib.suppress(BlockingIOError):
             back_up = partial(_back_up_when_free, node, key, is_streamable=not continuity.obstacle)
             if (increment := back_up()).has_stored_files:
-                increment = back_up()  # confirms that one, or is its witness; see `LaterFiles`
+                # A second pass confirms the first increment, or becomes its witness (see `LaterFiles`).
+                increment = back_up()
             if increment.protected_until:
                 current.append(key)
     return current
@@ -132,7 +134,8 @@ def remove_leftovers(node: Node) -> None:
     """Delete what continuous backups have left on this node, now that they are off."""
     for path in (*node.directory.glob(f"volumes/*/*/{SPOOLS}"), *node.wal_copies.glob("*")):
         remove_tree(path)
-    is_disabled = not node.config_file.exists()  # so nothing expires
+    # Nothing expires while backups are disabled altogether.
+    is_disabled = not node.config_file.exists()
     for key, status in node.statuses().items():
         if status.continuity is not None or status.awaited_since is not None or status.final_spans:
             spans = status.continuity.closed_spans() if status.continuity and is_disabled else ()

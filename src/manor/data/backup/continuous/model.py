@@ -16,14 +16,19 @@ def segment_name(timeline: int, position: int, segment_bytes: int) -> str:
 class Fork(msgspec.Struct, frozen=True, kw_only=True):
     """Where a restore has begun a stream's timeline. The base and WAL that it has used also lead into that stream."""
 
-    stream: str  # the parent
-    base: str  # this and the next are ids of the parent's snapshots
+    # This is the id of the parent stream. `base` and `settings` are ids of its snapshots.
+    stream: str
+    base: str
     settings: str
-    position: int  # the WAL before it is the parent's
-    checkpoint: int  # the last one before the swap
+    # The WAL before this position belongs to the parent.
+    position: int
+    # This is the last checkpoint before the restored data was swapped in.
+    checkpoint: int
     staged_at: int
-    time: int = 0  # of the swap
-    release: str = ""  # whose migrations the restored data has seen
+    # The restored data was swapped in at this time.
+    time: int = 0
+    # The restored data has been through the migrations of this release.
+    release: str = ""
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,13 +40,17 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     volume_id: str
     generation: int
     node: str
-    repository: str  # its id, or else its location
-    directory: str  # the data directory, relative to the volume
-    system_id: str  # as text, because JSON readers round numbers of 64 bits
+    # This is the repository's id, or its location if the id is unknown.
+    repository: str
+    # The data directory is given relative to the volume.
+    directory: str
+    # The id is stored as text, because JSON readers round 64-bit numbers.
+    system_id: str
     timeline: int
     segment_bytes: int
     page_bytes: int
-    fork: Fork | None = None  # if it begins at one
+    # This is set if a restore has begun the stream.
+    fork: Fork | None = None
 
     def segment_start(self, position: int) -> int:
         return position - position % self.segment_bytes
@@ -56,32 +65,41 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 class Base(msgspec.Struct, frozen=True, kw_only=True):
     """What a stream knows about a base that was completed."""
 
-    id: str  # of its snapshot, possibly abbreviated
-    redo: int  # where its replay begins
-    end: int  # it is consistent from this position on
-    time: int  # and from this time on
+    # This is the id of the base's snapshot, which may be abbreviated.
+    id: str
+    # Replay begins at the position `redo`. The data is consistent from the position `end` and from `time` on.
+    redo: int
+    end: int
+    time: int
 
 
 class Piece(msgspec.Struct, frozen=True, kw_only=True):
     """A part of a stream. Its files lack the zeros at the end of a segment."""
 
-    id: str = ""  # of its snapshot
+    # This is the id of the piece's snapshot.
+    id: str = ""
     stream: Stream
     start: int
     end: int
-    until: int = 0  # by `end`, the stream has all that the server had written at this time
-    bases: tuple[Base, ...] = ()  # the stream's recent ones
-    settings_at: int = 0  # the time of its last `Settings`
-    settings_until: int | None = None  # when they were last seen like that, if a change is yet to be saved
+    # Up to `end`, the stream holds everything that the server had written at this time.
+    until: int = 0
+    # These are the stream's recent bases.
+    bases: tuple[Base, ...] = ()
+    # This is the time of the stream's last `Settings`.
+    settings_at: int = 0
+    # If a change of the settings is not saved yet, they were last seen unchanged at this time.
+    settings_until: int | None = None
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The files of a stream's database that its WAL does not carry, as they were from a time on."""
 
-    id: str = ""  # of its snapshot
+    # This is the id of the snapshot that holds the files.
+    id: str = ""
     stream: Stream
     time: int
-    unchanged_until: int = 0  # the earlier ones were last seen then; others may have come and gone since
+    # The previous settings were last seen at this time. Changes between then and `time` may have been missed.
+    unchanged_until: int = 0
 
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,9 +29,11 @@ class Span:
     since: int
     until: int
     is_wal: bool
-    id: str  # of its stream, or of its first increment
+    # This is the id of the span's stream, or of its first increment.
+    id: str
     snapshot_ids: Sequence[str]
-    settings_lost_after: int | None = None  # a later moment may get older settings, as its plan says
+    # A restore to a later moment may get outdated settings, and its plan says so.
+    settings_lost_after: int | None = None
 
 
 class _Reach(NamedTuple):
@@ -41,10 +43,14 @@ class _Reach(NamedTuple):
     snapshot: BaseBackup
     until: int
     latest: int
-    end: int  # the position in the WAL
-    settings_until: int | None  # see `Piece`
-    settings: str = ""  # the snapshot of those at its beginning, if they are not the base's
-    parent: Replay | None = None  # see `Replay`
+    # This is a position in the WAL, not a time.
+    end: int
+    # `Piece` explains this field.
+    settings_until: int | None
+    # This snapshot holds the settings at the start, if they differ from those of the base.
+    settings: str = ""
+    # `Replay` explains this field.
+    parent: Replay | None = None
 
 
 def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:

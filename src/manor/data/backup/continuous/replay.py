@@ -62,7 +62,8 @@ def fetch_wal(restic: Restic, replay: Replay, scratch: Path) -> FetchedWal:
     if parent.recovery.end != replay.redo:
         raise BackupFailed("method", f"the WAL does not lead to the restore before that moment; {OTHER_BACKUP_REMEDY}")
     for file in list(parent.directory.iterdir()):
-        if not (wal.directory / file.name).exists():  # both have the earlier history files
+        # Both streams have the earlier history files.
+        if not (wal.directory / file.name).exists():
             file.rename(wal.directory / file.name)
     return replace(wal, recovery=replace(wal.recovery, timeline=wal.stream.timeline, forked_at=replay.redo))
 
@@ -75,7 +76,8 @@ def _fetch_stream(restic: Restic, replay: Replay, directory: Path, scratch: Path
         _add_piece(restic, piece, directory, scratch / "piece")
     last = pieces[-1]
     end = min(last.end, replay.end or last.end)
-    _keep_only(directory, stream, replay.redo, end)  # a segment grows during its upload
+    # A segment may have grown during its upload, so it can hold WAL beyond `end`.
+    _keep_only(directory, stream, replay.redo, end)
     cut = find_cut(
         directory, stream, redo=replay.redo, consistent=replay.consistent, moment=replay.moment, latest=last.until
     )

@@ -21,8 +21,10 @@ BASE_TAG: Final = "manor-base"
 INCREMENT_TAG: Final = "manor-increment"
 _SETTINGS_TAG: Final = "manor-settings"
 CONTINUOUS_TAGS: Final = (_PIECE_TAG, BASE_TAG, INCREMENT_TAG, _SETTINGS_TAG)
-SETTINGS_DIRECTORY: Final = "settings"  # in their snapshot
-WAL_DIRECTORY: Final = "wal"  # in a piece, a spool, and a second node's copy
+# This directory holds the files in a snapshot of settings.
+SETTINGS_DIRECTORY: Final = "settings"
+# This directory holds the WAL in a piece, in a spool and in a second node's copy.
+WAL_DIRECTORY: Final = "wal"
 
 
 def list_continuous(restic: Restic) -> Listing:
@@ -33,7 +35,8 @@ def continuous_among(snapshots: Sequence[Listed]) -> Listing:
     listing = Listing()
     for listed in snapshots:
         tags = listed.tag_values()
-        with contextlib.suppress(KeyError, ValueError, msgspec.DecodeError):  # manor has not made it
+        # A snapshot whose tags cannot be parsed was not made by manor.
+        with contextlib.suppress(KeyError, ValueError, msgspec.DecodeError):
             if _PIECE_TAG in tags:
                 listing.pieces.append(replace(msgspec.json.decode(unquote(tags["piece"]), type=Piece), id=listed.id))
             elif _SETTINGS_TAG in tags:

@@ -9,8 +9,10 @@ from manor.data.backup.continuous.model import Listing, Piece, unbroken_run
 from manor.data.backup.snapshots import IncrementBackup
 
 _HOUR_MS: Final = 3_600_000
-_THINNING: Final = ((48 * _HOUR_MS, 6 * _HOUR_MS), (3 * _HOUR_MS, _HOUR_MS))  # from this age on, one in this time
-_SUPERSEDED_KEPT_MS: Final = 600_000  # a restore may be downloading it
+# Each pair is an age and a period. Beyond that age, one increment is kept per period.
+_THINNING: Final = ((48 * _HOUR_MS, 6 * _HOUR_MS), (3 * _HOUR_MS, _HOUR_MS))
+# A superseded piece is kept for this long, because a restore may be downloading it.
+_SUPERSEDED_KEPT_MS: Final = 600_000
 
 
 def expired(listing: Listing, *, now: int, window_ms: int, keeps_last: bool) -> set[str]:
@@ -43,7 +45,8 @@ def _needed_of_stream(listing: Listing, pieces: Sequence[Piece], horizon: int, n
         yield from (settings.id for settings in listing.settings_after(snapshot, pieces[0].stream))
     yield from (piece.id for piece in pieces if piece.until > now - _SUPERSEDED_KEPT_MS)
     starts = [base.redo for base, _ in bases[first:]] or [min(piece.start for piece in pieces)]
-    if (fork := pieces[0].stream.fork) is not None and first == 0:  # the moments before its first base
+    # The moments before the stream's first base are restored from the fork.
+    if (fork := pieces[0].stream.fork) is not None and first == 0:
         starts.append(fork.position)
         yield from (settings.id for settings in listing.settings if settings.stream.id == pieces[0].stream.id)
     settled = [piece for piece in pieces if piece.until <= now - _SUPERSEDED_KEPT_MS]
@@ -56,7 +59,8 @@ def _needed_increments(
 ) -> Iterator[str]:
     ordered = sorted(increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence))
     recent = [snapshot for snapshot in ordered if snapshot.time > horizon]
-    if recent or keeps_last:  # the volume was like this when the window began
+    # The last increment before the retention window shows the volume as it was when the window began.
+    if recent or keeps_last:
         yield from (snapshot.id for snapshot in [one for one in ordered if one.time <= horizon][-1:])
     last_in_period = {}
     for snapshot in recent:
@@ -64,5 +68,6 @@ def _needed_increments(
         last_in_period[snapshot.generation, length, snapshot.time // length] = snapshot.id
     yield from last_in_period.values()
     yield from (snapshot.id for snapshot in recent if snapshot.gap_since)
-    first_of_content = {snapshot.origin: snapshot for snapshot in reversed(ordered)}  # earlier moments are refused
+    # The first increment of each content is kept, because a restore to a moment before it is refused.
+    first_of_content = {snapshot.origin: snapshot for snapshot in reversed(ordered)}
     yield from (snapshot.id for snapshot in first_of_content.values() if snapshot.time > horizon)

@@ -32,13 +32,15 @@ from manor.model.volumes.pin import State, VolumePin
 TICK_S: Final = 1.0
 _HURRIED_TICK_S: Final = 0.2
 _HURRIED_FOR_S: Final = 15.0
-FIRST_INCREMENT_AFTER_S: Final = 30.0  # a new volume's database is set up first
+# The delay gives a new volume's database time to initialize.
+FIRST_INCREMENT_AFTER_S: Final = 30.0
 _REFRESH_EVERY_S: Final = 60.0
 _PUBLISH_EVERY_S: Final = 30.0
 _RETRY_AFTER_S: Final = 60.0
 _BUSY_RETRY_AFTER_S: Final = 10.0
 _MAINTAIN_EVERY_S: Final = 3600.0
-_STABLE_AFTER_S: Final = 120.0  # a process that always crashes does not get this old
+# A process that keeps crashing does not get this old.
+_STABLE_AFTER_S: Final = 120.0
 _LOST: Final = BackupFailure(
     cause="other",
     text="the repository has lost a part of it, so it begins again; look for a rule that deletes files",
@@ -49,16 +51,19 @@ _LOST: Final = BackupFailure(
 @dataclass(slots=True)
 class _Volume:
     streamer: Streamer
-    pin: VolumePin | None = None  # None: it is no longer this node's to back up
+    # The pin is None once this node is not responsible for the volume's backups.
+    pin: VolumePin | None = None
     target: Target | None = None
     job: Job[Increment] = field(default_factory=lambda: Job(Outcome[Increment]))
-    increment: Increment | None = None  # None: it has not been looked at
+    # This is None until the volume has been checked.
+    increment: Increment | None = None
     increment_failure: BackupFailure | None = None
     is_increment_lost: bool = False
     error: BackupFailure | None = None
     published: Continuity | None = None
     published_at: float = 0.0
-    is_awaited: bool | None = None  # as it was published
+    # This is the value that was last published.
+    is_awaited: bool | None = None
 
 
 class Service:
@@ -147,7 +152,8 @@ class Service:
         previous = volume.target
         volume.pin = pin
         volume.target = None
-        volume.is_awaited = None  # the daemon writes that status too
+        # The status must be published again, because the daemon also writes it.
+        volume.is_awaited = None
         if pin is not None:
             self._node.follow_pin(key, pin)
             volume.target = self._node.target(key)
@@ -178,7 +184,8 @@ class Service:
             elif outcome.failure is not None:
                 volume.increment_failure = outcome.failure
                 volume.job.wait_for(_RETRY_AFTER_S)
-        if volume.job.is_running and find_request(self._node, key) is not None:  # a restore waits
+        # A restore is waiting for the volume.
+        if volume.job.is_running and find_request(self._node, key) is not None:
             volume.job.cancel()
         is_wanted = volume.pin is not None and volume.pin.lock is None and not volume.streamer.is_streaming
         is_next = volume.job.is_due and not any(other.job.is_running for other in self._volumes.values())

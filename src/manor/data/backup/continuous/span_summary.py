@@ -22,7 +22,8 @@ from manor.host.journal import log
 from manor.model.backup_status import BackupFailure, Continuity
 from manor.model.volumes.pin import RestorableSpan
 
-_SPANS_MAX: Final = 8  # of a volume; each is sent to every node
+# The spans of a volume are limited, because each is sent to every node.
+_SPANS_MAX: Final = 8
 _LISTINGS_APART_S: Final = 10.0
 _RETRY_AFTER_S: Final = 30.0
 _CHECK_EVERY_S: Final = 300.0
@@ -32,9 +33,11 @@ _CHECK_EVERY_S: Final = 300.0
 class Progress:
     """How far a volume's continuous backup is."""
 
-    source: str  # what its snapshots belong to now: the id of its stream, or for increments its own
+    # New snapshots belong to this id: that of the stream, or for increments that of the volume.
+    source: str
     continuity: Continuity
-    stored: Piece | int | None = None  # what the repository must restore: a stream's end, or an increment's sequence
+    # The repository must be able to restore this much: the end of a stream, or the number of an increment.
+    stored: Piece | int | None = None
 
 
 class _Span(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +49,8 @@ class _Span(msgspec.Struct, frozen=True, kw_only=True):
 
 class _Found(msgspec.Struct, frozen=True, kw_only=True):
     spans: dict[str, list[_Span]]
-    lost: list[str]  # the volumes whose `stored` it cannot restore
+    # The repository cannot restore these volumes as far as their `Progress.stored` says.
+    lost: list[str]
 
 
 class SpanSummary:
@@ -62,9 +66,11 @@ class SpanSummary:
         self._job = Job(Outcome[_Found])
         self._has_failed = False
         self._check_at = 0.0
-        self._lost: dict[str, str] = {}  # the source of each such volume
+        # This maps each volume in `_Found.lost` to its `Progress.source`.
+        self._lost: dict[str, str] = {}
         self._spans: dict[str, list[_Span]] | None = None
-        self._listed: Mapping[str, Progress] = {}  # as it was when the last listing began
+        # This is the progress as it was when the last listing began.
+        self._listed: Mapping[str, Progress] = {}
         self._earlier = _earlier_spans(node)
 
     def expire(self) -> None:

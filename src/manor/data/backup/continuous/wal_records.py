@@ -15,7 +15,8 @@ from manor.data.backup.continuous.model import Stream
 from manor.data.backup.continuous.wal_files import LONG_PAGE_HEADER_BYTES, PAGE_HEADER
 from manor.data.backup.snapshots import is_future
 
-_RECORD_HEADER: Final = struct.Struct("<I4xQBB6x")  # length, previous record, info, resource manager
+# The fields are the length, the previous record's position, the info bits and the resource manager.
+_RECORD_HEADER: Final = struct.Struct("<I4xQBB6x")
 _ALIGNMENT: Final = 8
 _CONTINUES_RECORD: Final = 0x1
 _REPLACES_TORN_RECORD: Final = 0x8
@@ -23,10 +24,13 @@ _XLOG: Final = 0
 _TRANSACTIONS: Final = 1
 _SWITCH: Final = 0x40
 _PARAMETER_CHANGE: Final = 0x60
-_COMMITS: Final = (0x00, 0x30)  # the second is that of a prepared transaction
-_DATA_HEADER_BYTES: Final = {255: 2, 254: 5}  # by the id that announces a record's main data
+# The second code is the commit of a prepared transaction.
+_COMMITS: Final = (0x00, 0x30)
+# The size of the header depends on the id that announces a record's main data.
+_DATA_HEADER_BYTES: Final = {255: 2, 254: 5}
 _OTHER_HEADER_BYTES: Final = {253: 3, 252: 5}
-_EPOCH_MS: Final = 946_684_800_000  # PostgreSQL counts from the year 2000
+# PostgreSQL counts time from the year 2000.
+_EPOCH_MS: Final = 946_684_800_000
 
 
 class _Record(NamedTuple):
@@ -37,10 +41,14 @@ class _Record(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
-    position: int  # the WAL from here on is to be left out
-    last_record: int  # where the last record before that starts
-    is_at_moment: bool  # a later commit was found; otherwise the WAL has ended
-    unbroken_until: int  # the first position that was missing or unusable
+    # The WAL from this position on is left out.
+    position: int
+    # The last record before the cut starts here.
+    last_record: int
+    # This is true if the cut is at a later commit, and false if the WAL has simply ended.
+    is_at_moment: bool
+    # This is the first position that was missing or unusable.
+    unbroken_until: int
 
 
 def find_cut(directory: Path, stream: Stream, *, redo: int, consistent: int, moment: int | None, latest: int) -> Cut:
@@ -103,7 +111,8 @@ class _Reader:
                 flags, address = PAGE_HEADER.unpack_from(self._segment, offset)
                 if address != self.position:
                     return None
-                if flags & _REPLACES_TORN_RECORD:  # a crash has cut that one off
+                # A crash has cut off the record that began on the previous page.
+                if flags & _REPLACES_TORN_RECORD:
                     parts = []
                 elif bool(flags & _CONTINUES_RECORD) != bool(parts):
                     return None
@@ -139,7 +148,8 @@ def _commit_time(record: bytes) -> int:
         offset += _OTHER_HEADER_BYTES[record[offset]]
     offset += _DATA_HEADER_BYTES.get(record[offset], 0) if offset < len(record) else 0
     microseconds = int.from_bytes(record[offset : offset + 8], "little", signed=True)
-    return -(-microseconds // 1000) + _EPOCH_MS  # rounded up, so that a moment gets no later commit
+    # The time is rounded up, so that a restore to a moment includes no later commit.
+    return -(-microseconds // 1000) + _EPOCH_MS
 
 
 def _is_minimal(parameter_change: bytes) -> bool:

@@ -31,11 +31,14 @@ _BESIDE_SERVICES_AFTER_S: Final = 30.0
 
 
 class Observation(msgspec.Struct, frozen=True):
-    now: float  # seconds, monotonic
+    # This is a monotonic time in seconds.
+    now: float
     roles: Mapping[str, RoleInfo]
     problems: Sequence[Problem] = ()
-    instances: Sequence[InstanceInfo] | None = None  # None: not fetched this time
-    unmanaged: Collection[str] = ()  # nodes
+    # This is None if the instances were not fetched this time.
+    instances: Sequence[InstanceInfo] | None = None
+    # These are names of nodes.
+    unmanaged: Collection[str] = ()
 
 
 class Trouble(msgspec.Struct, frozen=True):
@@ -46,7 +49,8 @@ class Trouble(msgspec.Struct, frozen=True):
     processes: Sequence[str] = ()
     remedy: str = ""
     is_final: bool = False
-    symptoms: Sequence[str] = ()  # such as a failing health check; they follow the output
+    # Symptoms, such as a failing health check, are printed after the output.
+    symptoms: Sequence[str] = ()
 
 
 class Rollout:
@@ -56,7 +60,8 @@ class Rollout:
         self.left = {
             name: _Project(name, version, now, is_one_of_several=len(targets) > 1) for name, version in targets.items()
         }
-        self.results: dict[str, str] = {}  # of the projects that are done
+        # A project gets an entry here when it is done.
+        self.results: dict[str, str] = {}
         self._progressed_at = now
 
     def observe(self, seen: Observation) -> list[Row | Trouble]:
@@ -91,7 +96,8 @@ class _Project:
         self.name = name
         self.version = version
         self.result: str | None = None
-        self.active_at = now  # when it last made progress, or was in a wait that has a limit of its own
+        # At this time the project last made progress, or was in a wait that has its own time limit.
+        self.active_at = now
         self.attempts = Attempts()
         self._cutover = CutoverWait()
         self._row = RowLog(name)
@@ -103,7 +109,8 @@ class _Project:
         self._progressed_at = now
         self._wait: Wait | WaitInfo | None = None
         self._waiting_since = now
-        self._failed_at: float | None = None  # when its rollback was first seen
+        # The project's rollback was first seen at this time.
+        self._failed_at: float | None = None
         self._is_rollback = False
         self._has_begun = False
         self._was_overtaken = False

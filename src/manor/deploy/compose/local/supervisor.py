@@ -52,7 +52,8 @@ class HealthCheck:
     interval_s: float
     timeout_s: float
     deadline_s: float = math.inf
-    start_period_s: float = 0.0  # in which failures do not count
+    # Failures do not count during the start period.
+    start_period_s: float = 0.0
     start_interval_s: float = 5.0
     failures: int = 3
 
@@ -125,7 +126,8 @@ class Supervisor(ForegroundSupervisor):
         self._background = background
         self._width = max(map(len, self._processes))
         self._conditions: dict[tuple[str, str], asyncio.Future[bool]] = {}
-        self._hook_tasks: list[asyncio.Task[object]] = []  # they may last until their container exits
+        # A hook may run until its container exits.
+        self._hook_tasks: list[asyncio.Task[object]] = []
         self._states: dict[str, State] = {}
         self._removed: set[str] = set()
         self._was_updated = False
@@ -321,7 +323,8 @@ class Supervisor(ForegroundSupervisor):
         fd = os.open(directory, os.O_PATH)
         stack.callback(os.close, fd)
         listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-        listener.bind(f"/proc/self/fd/{fd}/control")  # socket paths are limited to 107 bytes
+        # The socket is bound through the descriptor, because socket paths are limited to 107 bytes.
+        listener.bind(f"/proc/self/fd/{fd}/control")
         listener.listen()
         return listener.fileno()
 
@@ -362,7 +365,8 @@ class Supervisor(ForegroundSupervisor):
 
     async def _passes(self, name: str, check: HealthCheck) -> bool:
         with (
-            contextlib.suppress(OSError),  # including TimeoutError
+            # OSError includes TimeoutError.
+            contextlib.suppress(OSError),
             open(os.devnull, "r+b") as null,
             request_exec(
                 self._scratch / f"{name}.run", check.command, [MAIN_ENVIRON], [null.fileno()] * 3
@@ -408,10 +412,12 @@ def _is_deaf(bubblewrap: int, number: int) -> bool:
     """Return whether the main process, a child of bubblewrap's manor-init, would discard the signal."""
     try:
         return any(discards_signal(pid, number) for init in children(bubblewrap) for pid in children(init))
-    except OSError:  # it has just exited
+    except OSError:
+        # The process has just exited.
         return False
 
 
 def _report(text: str) -> None:
-    with contextlib.suppress(OSError):  # the terminal may be gone
+    # The terminal may be gone.
+    with contextlib.suppress(OSError):
         print(f"manor up: {text}", file=sys.stderr, flush=True)

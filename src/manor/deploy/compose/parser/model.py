@@ -27,7 +27,8 @@ class Located(str):
 
     at: Position
     literal: bool
-    written: str  # before variables were substituted
+    # This is the text before variables were substituted.
+    written: str
 
 
 def located(text: str, at: Position, *, literal: bool = True, written: str = "") -> Located:
@@ -58,7 +59,8 @@ class FileMode(int):
 class Diagnostics:
     """Errors, hazards and warnings, collected so that one run reports all of them."""
 
-    errors: dict[Problem, None] = field(default_factory=dict)  # ordered sets: an anchor repeats its mistakes
+    # These dicts serve as ordered sets, because each use of a YAML anchor repeats its mistakes.
+    errors: dict[Problem, None] = field(default_factory=dict)
     hazards: dict[Finding, None] = field(default_factory=dict)
     warnings: dict[Finding, None] = field(default_factory=dict)
 
@@ -124,13 +126,19 @@ class Project(msgspec.Struct, frozen=True, dict=True):
 
     name: str
     directory: Path
-    file: str  # the first file, as messages name it
-    data: Data  # `services`, `volumes`, `networks`, `secrets`, `configs` and `x-…`
-    variables: dict[str, str]  # the environment and `.env`
-    env_files: list[Path] = msgspec.field(default_factory=list)  # all that were read
-    inactive: Data = msgspec.field(default_factory=dict)  # the services of other profiles, unresolved
+    # This is the first file, spelled as messages show it.
+    file: str
+    # The keys are `services`, `volumes`, `networks`, `secrets`, `configs` and the `x-` extensions.
+    data: Data
+    # The variables come from the environment and from `.env`.
+    variables: dict[str, str]
+    # These are all the env files that were read.
+    env_files: list[Path] = msgspec.field(default_factory=list)
+    # These services belong to other profiles, and are left unresolved.
+    inactive: Data = msgspec.field(default_factory=dict)
     usage: VariableUsage = msgspec.field(default_factory=VariableUsage)
-    merged_files: tuple[Path, ...] = ()  # those after the first, in order
+    # These are the files after the first, in order.
+    merged_files: tuple[Path, ...] = ()
     file_source: FileSource = from_disk
 
     @property

@@ -29,8 +29,10 @@ class StaticConfig:
     """Traefik's static configuration. The defaults stand for a Traefik outside the project."""
 
     service: str | None = None
-    options: dict[str, str] = field(default_factory=dict)  # by dotted name in lower case
-    public_ports: dict[str, int] = field(default_factory=_USUAL_ENTRY_POINTS.copy)  # entry point -> 80 or 443
+    # The keys are dotted option names in lower case.
+    options: dict[str, str] = field(default_factory=dict)
+    # This maps an entry point to port 80 or 443.
+    public_ports: dict[str, int] = field(default_factory=_USUAL_ENTRY_POINTS.copy)
 
     def provider_option(self, name: str) -> str | None:
         return self.options.get(f"providers.docker.{name}") or self.options.get(f"providers.swarm.{name}")

@@ -58,7 +58,8 @@ def check_mounts(compiled: Compilation, expected: ExpectedVolumes) -> Iterator[F
     native = compiled.native
     daemons = {}
     for name, daemon in native.spec.daemons.items():
-        if name not in expected:  # an orphan
+        # This daemon is an orphan, which the Compose file does not define.
+        if name not in expected:
             continue
         volumes = expected[name].values()
         named = [one for volume in volumes if not volume.ship for one in volume.names]
@@ -114,7 +115,8 @@ def describe_unplaceable(connection: Connection, project: Project, native: Compi
 
 def check_env_files(project: Project, options: DeployOptions, deployed: Container[str]) -> Iterator[Finding]:
     """Name the env files, and find another environment's secrets among them."""
-    if project.file_source is not from_disk:  # each project has its own in the cluster
+    # A project that is not read from disk has its own variables, which are stored in the cluster.
+    if project.file_source is not from_disk:
         return
     if files := dict.fromkeys(shown_path(file) for file in project.env_files):
         yield Finding(Severity.NOTICE, visible(f"variables are read from {', '.join(files)}"), project.name)

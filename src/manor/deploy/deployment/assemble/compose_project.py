@@ -147,7 +147,8 @@ def prepare_build(
         source = load_with_stored_env(env, source, review)
     default = fetch_default_sandbox(connection)
     if default.public_key is None or not (default.roles_from_releases or present != RoleInfo()):
-        compile_source(source, recall_facts(source), review)  # errors in the file come first
+        # Errors in the Compose file are reported before the cluster's refusal.
+        compile_source(source, recall_facts(source), review)
         raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
     facts = fetch_facts(connection, source, present, version)
     if restriction := describe_restriction(facts.node_architectures, facts.stored.restricted_to):
@@ -209,7 +210,8 @@ def _write_containers(compiled: Compilation) -> None:
         compiled.pins.apply()
     text = dump({"containers": compiled.native.containers}).encode()
     file = compiled.vagga_file
-    if file.is_symlink() or not file.is_file() or file.read_bytes() != text:  # a new file would void vagga's stamp
+    # An unchanged file is not rewritten, because that would invalidate vagga's stamp.
+    if file.is_symlink() or not file.is_file() or file.read_bytes() != text:
         write_whole(file, text, mode=0o600)
 
 

@@ -149,7 +149,8 @@ def _with_own_image(spec: ReleaseSpec, name: str, image_name: str, root: Path) -
 
 def _with_volumes_and_ports(release: BuiltRelease, name: str, record: ServiceRecord) -> ServiceRecord:
     """Copy from the container config what the scheduler needs to know; it cannot look into images."""
-    with contextlib.suppress(ConfigError):  # lithos reports it if the process is ever scheduled
+    # lithos reports an invalid config if the process is ever scheduled.
+    with contextlib.suppress(ConfigError):
         for *_, config in release.built({name: record}):
             return replace(
                 record,

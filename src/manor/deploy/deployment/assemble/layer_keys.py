@@ -27,7 +27,8 @@ from manor.model.release import ReleaseSpec, ServiceRecord
 
 # These say how the image is obtained, and when or how many containers start.
 _NOT_OF_THE_CONTAINER: Final = ("build", "pull_policy", "scale", "depends_on", "profiles", "develop")
-_TIME_IN_INDEX: Final = re.compile(rb"(?m)^(\S+ \S+ \S+ \S+) \S+")  # see vagga's `file_index.py`
+# The time is the fifth field of a line (see `vagga/image_store/file_index.py`).
+_TIME_IN_INDEX: Final = re.compile(rb"(?m)^(\S+ \S+ \S+ \S+) \S+")
 
 
 def record_container_digests(project: Project, root: Path, release: BuiltRelease, encryptor: Encryptor) -> BuiltRelease:
@@ -67,7 +68,8 @@ def _digest_own_files(root: Path) -> str:
 def _digest_layer(root: Path) -> str:
     try:
         index = (root.parent / "files").read_bytes()
-    except FileNotFoundError:  # its name stands for its content and its times
+    except FileNotFoundError:
+        # Without an index, the layer's name identifies it, although the name also depends on file times.
         return root.parent.name
     return hashlib.sha256(_TIME_IN_INDEX.sub(rb"\1", index)).hexdigest()
 

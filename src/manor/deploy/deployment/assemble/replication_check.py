@@ -16,7 +16,8 @@ from manor.model.volumes.replication import SIZE_DEFAULT, describe_earlier_image
 def find_storage_problem(connection: Connection, role: str, declaration: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return the first of a role's declared volumes that the cluster cannot provide, and the reason."""
     declared = declared_role(declaration, (), ()).volumes
-    storage, schedule = connection.wait(  # a node has no schedule for a moment after its setup
+    # A node has no schedule for a moment after its setup.
+    storage, schedule = connection.wait(
         lambda snapshot: Done((storage_of(snapshot), snapshot.schedule)), within_s=0, needs_leader=False
     )
     pool = storage.pool
@@ -25,7 +26,8 @@ def find_storage_problem(connection: Connection, role: str, declaration: Mapping
     for name in (name for name, options in declared.items() if options.replicated):
         if not storage.enabled:
             return name, "this cluster has no replicated storage; run `manor storage enable` first"
-        if pool is None or pool.error:  # that must not keep a fix from the other services
+        # A failing pool must not block the deployment of a fix to the other services.
+        if pool is None or pool.error:
             return None
         key = f"{role}/{name}"
         earlier = [image for image in storage.unused_images if volume_of(image) == key]

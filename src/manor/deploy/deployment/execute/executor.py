@@ -51,7 +51,8 @@ def deliver_releases(
     roles = fetch_roles(session.connection)
     numbered = {release.name: roles[release.name] for release in releases if release.name in roles}
     if any(role.declared_by != "release" for role in numbered.values()):
-        numbered = roles  # roles.yaml may link roles, and versions of one name then roll back together
+        # The name must be new among all roles, because linked roles roll back versions of one name together.
+        numbered = roles
     name = version or next_version(numbered, datetime.fromtimestamp(cluster_time(), UTC))
     releases = [release.with_version(name) for release in releases]
     for release in releases:

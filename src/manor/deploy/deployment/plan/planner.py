@@ -114,7 +114,8 @@ def _read_contents(spec: ReleaseSpec) -> _Contents:
 def _read_role(declaration: object, processes: ReleaseSpec | Slot) -> Role:
     try:
         return declared_role(declaration or {}, processes.daemons, processes.commands)
-    except ConfigError:  # a newer manor has deployed it, which must not keep this one from replacing it
+    except ConfigError:
+        # A newer manor has deployed the role, which must not keep this version from replacing it.
         return declared_role({}, processes.daemons, processes.commands)
 
 
@@ -234,7 +235,8 @@ def _update_order(state: ProjectState, update: RoleRound, service: str) -> Order
 def _count_steps(state: ProjectState, wanted: Wanted) -> Iterator[ServiceStep]:
     for service, count in wanted.counts.items():
         database = state.databases.get(service)
-        is_shared = database is not None and not database.startswith("/")  # a host path is each node's own
+        # A host path is not shared, because each node has its own.
+        is_shared = database is not None and not database.startswith("/")
         if is_shared and (count or 0) > 1:
             raise DeployFailed(f"{state.name}: {scaling_refusal(service, state.databases[service])}")
         manual_count = state.manual_counts.get(service)
@@ -295,7 +297,8 @@ def _mounted_volumes(state: ProjectState, release: ReleaseSpec) -> set[str]:
 
 
 def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
-    if wanted.release is None:  # the mounts stay as they are
+    # Without another release, the mounts stay as they are.
+    if wanted.release is None:
         return
     if not _can_compare(state, wanted):
         if state.volumes and not wanted.leader_checks:

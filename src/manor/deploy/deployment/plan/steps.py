@@ -23,23 +23,36 @@ if TYPE_CHECKING:
 class Wanted(Struct, frozen=True, kw_only=True):
     """How a project should differ from its present state."""
 
-    release: ReleaseSpec | None = None  # another release; empty if the node cannot show it
-    same_release: ReleaseSpec | None = None  # or the running one, to learn only its guarantees
-    rollback_to: str | None = None  # its version, if it has run before
-    leader_checks: bool = False  # the leader checks the volumes, so releases that the node does not show are no hazard
-    orphans: tuple[str, ...] = ()  # services that it keeps, although the Compose file no longer has them
-    hazards: tuple[str, ...] = ()  # of the new release, as far as only its source shows them
-    may_start_empty: tuple[str, ...] = ()  # services whose data the user gives up
-    counts: Mapping[str, int | None] = {}  # None: the file's count
-    scales: bool = False  # a count of 0 removes the instances, instead of stopping them
+    # This is the release to switch to. It is empty if the node cannot show it.
+    release: ReleaseSpec | None = None
+    # The running release may be given instead, only to find its guarantees.
+    same_release: ReleaseSpec | None = None
+    # This is the version of `release`, if it has run before.
+    rollback_to: str | None = None
+    # If the leader checks the volumes, a release that the node does not show is no hazard.
+    leader_checks: bool = False
+    # The release keeps these services, although the Compose file does not have them.
+    orphans: tuple[str, ...] = ()
+    # These hazards of the new release can be seen only in its source.
+    hazards: tuple[str, ...] = ()
+    # The user gives up the data of these services.
+    may_start_empty: tuple[str, ...] = ()
+    # A count of None stands for the one in the Compose file.
+    counts: Mapping[str, int | None] = {}
+    # If this is set, a count of 0 removes the instances instead of stopping them.
+    scales: bool = False
     restarted: tuple[str, ...] = ()
-    migrations: tuple[str, ...] = ()  # of the running release, to run again
-    stopped_runs: tuple[str, ...] = ()  # jobs and one-off containers
-    restored: tuple[str, ...] = ()  # volumes that get other content
+    # These migrations of the running release are run again.
+    migrations: tuple[str, ...] = ()
+    # These jobs and one-off containers are stopped.
+    stopped_runs: tuple[str, ...] = ()
+    # These volumes get other content.
+    restored: tuple[str, ...] = ()
 
 
 class Order(StrEnum):
-    OVERLAP = "overlap"  # new instances start while the old ones still run
+    # With an overlap, new instances start while the old ones still run.
+    OVERLAP = "overlap"
     STOP_FIRST = "stop-first"
 
 
@@ -68,11 +81,14 @@ class Action(StrEnum):
 class ServiceStep(Struct, frozen=True):
     action: Action
     service: str
-    order: Order | None = None  # None if no instance succeeds another, or if only the scheduler knows
-    before: int | None = None  # instance counts
+    # The order is None if no instance replaces another, or if only the scheduler knows it.
+    order: Order | None = None
+    # These are the numbers of instances before and after the step.
+    before: int | None = None
     after: int | None = None
     options: tuple[str, ...] = ()
-    sets_count: bool = False  # to `after`, by hand rather than through a release
+    # This is true if the count is set to `after` by hand, not by a release.
+    sets_count: bool = False
 
     def add_conditions(self, goal: Goal) -> Goal:
         """Return the goal with what must hold after this step. A release's own conditions cover its services."""
@@ -117,15 +133,22 @@ class ReleaseStep(Struct, frozen=True, kw_only=True):
     """Deploy a built release, or roll back to a stored one."""
 
     replaces: str | None = None
-    rollback_to: str | None = None  # None: a new release
-    settings: tuple[str, ...] = ()  # the project's own options that change
+    # This is None for a new release.
+    rollback_to: str | None = None
+    # These options of the project itself change.
+    settings: tuple[str, ...] = ()
     built: BuiltRelease | None = None
-    version: str | None = None  # that must come into force; a new release gets it when it is published
-    judged: str | None = None  # without one: the running version, if its verdict counts
-    role: RoleInfo = RoleInfo()  # before the step
+    # This version must become the running one. A new release gets its version when it is published.
+    version: str | None = None
+    # Without `version`, this is the running version if its verdict counts.
+    judged: str | None = None
+    # This is the role as it was before the step.
+    role: RoleInfo = RoleInfo()
     had_routes: bool = False
-    is_started: bool = False  # its update, together with its delivery
-    unchanged: UnchangedDeployment | None = None  # if it runs already: what later deployments are checked against
+    # This is true if the update was started together with the delivery.
+    is_started: bool = False
+    # If the release already runs, later deployments are checked against this record.
+    unchanged: UnchangedDeployment | None = None
 
     def add_conditions(self, goal: Goal) -> Goal:
         """Return the goal with what must hold after this step."""
@@ -156,7 +179,8 @@ class Plan(Struct, frozen=True):
     services: tuple[ServiceStep, ...] = ()
     volumes: tuple[VolumeStep, ...] = ()
     hazards: tuple[Hazard, ...] = ()
-    guarantees: tuple[Guarantee, ...] = ()  # afterwards, if the command concerns a Compose project's release
+    # These hold after the command. They are set only if it concerns a Compose project's release.
+    guarantees: tuple[Guarantee, ...] = ()
     done_release: ReleaseStep | None = None
     done_services: tuple[ServiceStep, ...] = ()
 
