@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.cli.demo import main
+from manor.cli.demo import example_site, main
 from manor.cli.demo.example_site import NAME, GuestBook, build_package
 from manor.cli.demo.load_generator import SteadyLoad, read_book, sign_book
 from manor.deploy.packaging.sources import package_version
@@ -19,13 +19,9 @@ def test_rolling_upgrade_from_the_first_release(tmp_path, monkeypatch):
     first_release = releases.check_out(releases.FIRST)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     build_package()
-    with machines(3, kept=main.KEPT) as cluster:
-        site, hosts = GuestBook(cluster, main.PROJECT, print), [cluster.address(name) for name in cluster.names]
-
-        def old_setup(*names):
-            site.restore_keys()
-            etc = f"--etc={first_release}/examples/django/nodes"
-            site.run([f"{first_release}/.venv/bin/manor", "setup", *names, f"--cluster={NAME}", etc])
+    with machines(3) as cluster:
+        site = GuestBook(cluster, tmp_path / "site", print)
+        hosts = [cluster.address(name) for name in cluster.names]
 
         def containers():
             return {(node, one["name"], one["pid"]) for node, one in site.instances() if one["state"] == "ready"}
@@ -33,8 +29,10 @@ def test_rolling_upgrade_from_the_first_release(tmp_path, monkeypatch):
         def versions():
             return {cluster.run(name, "dpkg-query", "-Wf${Version}", "manor") for name in cluster.names}
 
-        monkeypatch.setattr(site, "setup", old_setup)
-        main.deploy_site(site, main.Phases(main.Figures(print), print))
+        with monkeypatch.context() as old:
+            old.setattr(example_site, "COMMANDS", first_release / ".venv/bin")
+            old.setattr(example_site, "EXAMPLE", first_release / "examples/django")
+            main.deploy_site(site, main.Phases(main.Figures(print), print))
         assert package_version() not in versions()
         sign_book(hosts[0], "Ann", "written before the upgrade")
         before = containers()
