@@ -8,6 +8,7 @@ from manor.deploy.provision import upgrade
 from manor.deploy.provision.errors import SetupFailed
 from manor.deploy.provision.remote import RemoteFailed
 from manor.image_delivery.progress import LinesDisplay
+from tests.deploy.client.clock import VirtualClock
 
 CURRENT = "1.1.0+git20270105000000.12345678"
 
@@ -49,3 +50,21 @@ def test_no_verwalter_runs_until_every_node_is_upgraded(monkeypatch, broken):
     else:
         upgrade.upgrade_without_leader(cluster, dict.fromkeys("ab"), LinesDisplay())
         assert (upgraded, running) == (["a", "b"], {"a", "b", "c"})
+
+
+@pytest.mark.parametrize("polls", [3, 10**6])
+def test_an_upgrade_waits_for_a_running_move(monkeypatch, polls):
+    monkeypatch.setattr("manor.deploy.client.wait.clock", VirtualClock())
+    monkeypatch.setattr(upgrade, "TRANSFERS_END_WITHIN_S", 10)
+    units = {"a": [], "b": ["manor-transfer@1f.service loaded active running\n"] * polls}
+
+    def remote(login):
+        return SimpleNamespace(run=lambda _: units[login].pop() if units[login] else "")
+
+    cluster = SimpleNamespace(remote=remote, file=SimpleNamespace(hosts=[SimpleNamespace(login=one) for one in "ab"]))
+    if polls == 3:
+        upgrade.wait_for_transfers(cluster, LinesDisplay())
+        assert units["b"] == []
+    else:
+        with pytest.raises(SetupFailed, match=r"a move, load or restore .* on b.*nothing was upgraded"):
+            upgrade.wait_for_transfers(cluster, LinesDisplay())

@@ -50,7 +50,7 @@ from manor.deploy.provision.record import (
 from manor.deploy.provision.requirements import refuse_unmet
 from manor.deploy.provision.ssh_nodes import SshNodes
 from manor.deploy.provision.survey import survey_after_failures
-from manor.deploy.provision.upgrade import can_run_beside, upgrade_in_turn, upgrade_without_leader
+from manor.deploy.provision.upgrade import can_run_beside, upgrade_in_turn, upgrade_without_leader, wait_for_transfers
 from manor.http.trust.keys import generate_key
 from manor.http.trust.tokens import Tokens
 from manor.image_delivery.progress import Display
@@ -265,6 +265,7 @@ class _Setup:
             ensure_built(packages[login], display)
         if old:
             members = [host for host in cluster.file.hosts if self._can_rejoin(host) and host.login not in new]
+            wait_for_transfers(_with_hosts(cluster, members), display)
             self._upgrade(_with_hosts(cluster, members), {login: packages[login] for login in old})
         in_parallel(lambda login: install(cluster.remote(login), login, packages[login], display), new)
         with_ingress = self.logins if cluster.file.default_sandbox else []

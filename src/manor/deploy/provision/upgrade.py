@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from manor.deploy.client.wait import Done, Outcome, Waiting, poll
 from manor.deploy.packaging.versions import is_older
 from manor.deploy.provision.clusters import Cluster
 from manor.deploy.provision.errors import SetupFailed
@@ -16,11 +17,26 @@ from manor.image_delivery.progress import Display
 
 # The first release of the previous protocol. The daemons of earlier ones cannot work with today's.
 OLDEST_PEER: Final = "1.1.0"
+TRANSFERS_END_WITHIN_S: Final = 3600.0
+_LIST_TRANSFERS: Final = "systemctl list-units --state=active --plain --no-legend 'manor-transfer@*'"
 
 
 def can_run_beside(nodes: Sequence[Facts]) -> bool:
     """Return whether today's daemons can work with those that these nodes have."""
     return not any(is_older(node.package, OLDEST_PEER) for node in nodes)
+
+
+def wait_for_transfers(cluster: Cluster, display: Display) -> None:
+    """Wait until no member works on a move, load or restore, which an upgrade would make fail. Raises SetupFailed."""
+    logins = [host.login for host in cluster.file.hosts]
+    remedy = "nothing was upgraded; see `journalctl -u 'manor-transfer@*'` there, and run `manor setup` again later"
+
+    def have_ended(_waited_s: float) -> Outcome[None]:
+        units = in_parallel(lambda login: cluster.remote(login).run(_LIST_TRANSFERS), logins)
+        busy = [login for login, found in zip(logins, units, strict=True) if found.strip()]
+        return Waiting("a move, load or restore of a volume to end", busy, remedy=remedy) if busy else Done(None)
+
+    poll(have_ended, within_s=TRANSFERS_END_WITHIN_S, say=display.say, error=SetupFailed)
 
 
 def upgrade_in_turn(cluster: Cluster, packages: Mapping[str, Package], display: Display) -> None:
