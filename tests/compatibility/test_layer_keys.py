@@ -86,6 +86,20 @@ def test_a_rotation_of_the_keys_keeps_the_layers(node, monkeypatch, tmp_path, ch
     assert (old.layer_key == new.layer_key) == is_kept
 
 
+@pytest.mark.parametrize(("change", "is_kept"), [({"token": "two"}, True), (edited("web:1", "postgres:17"), False)])
+def test_a_release_without_digests_hands_its_layers_on(node, monkeypatch, tmp_path, change, is_kept):  # noqa: F811
+    """With the same key, a rollback to that release keeps them too."""
+    monkeypatch.setattr(encryption, "encrypt_secret", lambda _key, _role, value: digest(value.hex()))
+    with monkeypatch.context() as earlier:
+        earlier.setattr(compose_project, "record_container_digests", lambda _project, _root, release, _keys: release)
+        old = deploy_from_clone(node, monkeypatch, tmp_path / "v1")
+    write_files(Path(), change)
+    assert cli.main(["deploy", "--no-follow", "--yes", "--version", "v2"]) == 0
+    new = ReleaseSpec.read(node.releases.metadata("shop", "v2")).daemons["web"]
+    assert old.layer_key is None and old.image != new.image
+    assert (new.layer_key == old.image) == is_kept
+
+
 @pytest.mark.parametrize(
     ("inputs", "options", "is_kept"),
     [(("a", "a"), [], True), (("a", "b"), [], False), (("", ""), [], False), (("a", "a"), ["--pull"], False)],

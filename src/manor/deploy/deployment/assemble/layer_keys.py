@@ -47,7 +47,7 @@ def record_container_digests(project: Project, root: Path, release: BuiltRelease
         keyed = encryptor.fingerprint(f"container {service.name}", text.encode())[:16]
 
         def digest(image: str) -> str | None:
-            return f"{hashlib.sha256(image.encode()).hexdigest()[:16]}.{key}.{keyed}" if image else None
+            return _join_digests(image, key, keyed)
 
         files, inputs = _digest_own_files(service.root), digest_inputs(release, service.record, base_only=True)
         return replace(service.record, container_digest=digest(files), container_inputs=digest(inputs))
@@ -55,6 +55,25 @@ def record_container_digests(project: Project, root: Path, release: BuiltRelease
     # An orphan keeps its record.
     own = {name: record for name, record in release.spec.daemons.items() if name in project.spec.services}
     return release.with_daemons({service.name: with_digests(service) for service in release.built(own)})
+
+
+def _join_digests(image: str, key: str = "", settings: str = "") -> str | None:
+    return f"{hashlib.sha256(image.encode()).hexdigest()[:16]}.{key}.{settings}" if image else None
+
+
+def with_missing_digests(running: ReleaseSpec, release: BuiltRelease) -> ReleaseSpec:
+    """Add the digests that a release stored by 1.1.0 or earlier lacks, from those of its images that are still here."""
+
+    def completed(name: str, old: ServiceRecord) -> ServiceRecord:
+        new = release.spec.daemons.get(name)
+        if old.container_digest or new is None or new.image == old.image:
+            return old
+        root = release.root_of(new.image)
+        if root is None or not (old_root := root.parents[1] / old.image / "root").is_dir():
+            return old
+        return replace(old, container_digest=_join_digests(_digest_own_files(old_root)))
+
+    return replace(running, daemons={name: completed(name, old) for name, old in running.daemons.items()})
 
 
 def _digest_own_files(root: Path) -> str:
@@ -112,7 +131,7 @@ def with_layer_keys(spec: ReleaseSpec, running: ReleaseSpec, *, pull: bool) -> R
 
 
 def _may_be_same(new: str | None, old: str | None) -> bool:
-    """Compare two digests. After a rotation of the keys only their images can be compared, and the files stay."""
+    """Compare two digests. If their keys differ, as after a rotation, only their images can be compared."""
     if not new or not old:
         return False
     (new_image, new_key, _), (old_image, old_key, _) = new.split("."), old.split(".")
