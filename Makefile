@@ -162,12 +162,12 @@ lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	.venv/bin/shellcheck --external-sources --source-path=SCRIPTDIR $$(grep -rIlE '^.!/.*[/ ](ba)?sh\b' src/manor/host/shell src/manor/host/databases scripts .ci packaging)
-	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/host/container/init.c
+	$(CC) -std=gnu23 -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/host/container/init.c
 	.venv/bin/mypy
 	.venv/bin/mypy --platform darwin --follow-imports silent --no-warn-unused-ignores --cache-dir .mypy_cache/darwin \
 		--exclude '/(compose/local|node_builds|demo)/' $(CLIENT:%=src/manor/%)
 	.venv/bin/lint-imports
-	@scripts/node npm run --silent check --prefix web
+	@npm run --silent check --prefix web
 
 bench:
 	@scripts/setup demo test bench
@@ -195,4 +195,4 @@ docs/_build/index.html: $(wildcard docs/*.* docs/*/*.md docs/*/*/*) | venv
 	@$(BOOK)
 
 lock: venv
-	.venv/bin/uv pip compile -q --python-version 3.11 --generate-hashes --no-emit-index-url --no-header --group dev pyproject.toml -o requirements.lock
+	.venv/bin/uv pip compile -q --universal --python-version 3.11 $(ARGS) --generate-hashes --no-emit-index-url --no-header --group dev pyproject.toml -o requirements.lock

@@ -20,7 +20,7 @@ FIRST_PAINT_MS = 300.0
 def run(size: Size) -> Iterable[Row]:
     seconds = 10 if size is Size.FULL else 2
     root = Path(__file__).parents[1]
-    command = ["scripts/node", "web/tests/frames.ts", str(seconds)]
+    command = ["node", "web/tests/frames.ts", str(seconds)]
     found = json.loads(subprocess.run(command, cwd=root, check=True, capture_output=True, text=True).stdout)
     for path, measured in found.items():
         page = path.partition("?")[0]

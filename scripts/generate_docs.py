@@ -16,7 +16,6 @@ import os
 import pkgutil
 import re
 import shlex
-import sys
 import typing
 from collections.abc import Callable, Iterator
 from importlib.metadata import distribution
@@ -38,8 +37,6 @@ from manor.verwalter.api.routes import routes
 DOCS = Path(__file__).parents[1] / "docs"
 PART = re.compile(r"^<!-- generated: ([^\n]+) -->\n(.*?)^<!-- end -->$", re.MULTILINE | re.DOTALL)
 HELP_COLUMNS = 96
-# argparse's layout changes between Python versions, so the pages have that of the oldest supported one.
-CAN_FORMAT_HELP = sys.version_info[:2] == (3, 11)
 
 
 class Part(NamedTuple):
@@ -49,8 +46,6 @@ class Part(NamedTuple):
 
 def command_help(part: Part, program: str, command: str | None = None) -> str:
     """Return a program's help, or that of a command of `manor` and its subcommands."""
-    if not CAN_FORMAT_HELP:
-        return part.text
     if command is None:
         return _help_block(program)
     blocks = [f"### `{program} {command}`", _help_block(program, command)]
@@ -244,8 +239,6 @@ def generate(page: Path) -> str:
 
 
 def main() -> None:
-    if not CAN_FORMAT_HELP:
-        print("the commands' help stays as it is, because only Python 3.11 regenerates it", file=sys.stderr)
     for page in sorted(DOCS.rglob("*.md")):
         text = generate(page)
         if text != page.read_text():

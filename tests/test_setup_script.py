@@ -25,6 +25,8 @@ def test_the_launchers_follow_their_template_and_each_installation(tmp_path, cha
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text('#!/bin/sh\necho "$*"\n')
         (tmp_path / name).chmod(0o755)
+    (tmp_path / ".python-version").write_text("3.15\n")
+    (tmp_path / ".venv/lib/python3.15").mkdir(parents=True)
     script = shutil.copy(ROOT / "scripts/setup", tmp_path / "scripts")
 
     def set_up():

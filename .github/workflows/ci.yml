@@ -30,16 +30,23 @@ jobs:
       options: --privileged --init --cgroupns=host
       volumes: [/tmp, /var]
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make procps
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git libatomic1 make procps
       - run: sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrade tests build earlier releases
           persist-credentials: false
       - run: git config --system --add safe.directory '*'
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - if: github.event_name == 'schedule'
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: make ${{ matrix.target }}
+      # Debian 12's GCC does not know C23.
+      - run: make ${{ matrix.target }} CC="$PWD/.venv/bin/python -m ziglang cc"

@@ -89,9 +89,8 @@ def test_the_dependencies_have_macos_wheels(machine, python, monkeypatch):
     command = [
         Path(sys.executable).with_name("uv"), "pip", "compile", "--quiet", "pyproject.toml", "--only-binary=:all:",
         f"--python-platform={machine}-apple-darwin", f"--python-version={python}",
+        "--constraint=requirements.lock",
     ]  # fmt: skip
-    if python != "3.15":  # the locked numpy, which is for 3.11, has no wheel there; an installation takes a newer one
-        command.append("--constraint=requirements.lock")
     result = subprocess.run(command, cwd=sources.SHARE, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert "msgspec==" in result.stdout and "josepy==" not in result.stdout

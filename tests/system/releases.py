@@ -48,8 +48,9 @@ def check_out(commit):
     """Return a cached checkout. All test runs on this machine share it, so do not change it."""
     require(commit)
     script = _CHECK_OUT + (_BUILD_FIRST if commit == FIRST else _BUILD)
-    python = Path(sys.executable).resolve()  # outlives this checkout's .venv
-    recipe = hashlib.sha256(f"{script} {python} {sys.version}".encode())
+    # The locked libraries of those releases have no wheels for the newest Python.
+    python = Path("/usr/bin/python3").resolve()
+    recipe = hashlib.sha256(f"{script} {python}".encode())
     directory = _CACHE / f"{commit}-{recipe.hexdigest()[:12]}"
     _CACHE.mkdir(parents=True, exist_ok=True)
     with locked_directory(_CACHE):

@@ -8,8 +8,8 @@
  * project's state: it shows `/v1/problems` and `/v1/projects`. `scripts/generate_api_types.py` writes `api/types.ts`.
  * `/#token=TOKEN` signs in through `/v1/login`, because a fragment never reaches a server's log.
  *
- * `scripts/node web/dev/server.ts --nodes 100` starts a simulated cluster, and
- * `scripts/node web/tests/screenshot.ts OUT.png /PATH` takes a screenshot.
+ * `node web/dev/server.ts --nodes 100` starts a simulated cluster, and
+ * `node web/tests/screenshot.ts OUT.png /PATH` takes a screenshot.
  */
 import "@fontsource-variable/source-sans-3/wght.css"
 import "@fontsource-variable/source-serif-4/wght.css"

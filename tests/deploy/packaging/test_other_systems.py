@@ -3,13 +3,10 @@
 import shutil
 import subprocess
 import sys
-import tomllib
 
 import pytest
-from packaging.requirements import Requirement
 
 from manor.deploy.packaging.sources import SHARE
-from manor.verwalter.scheduler import engines
 
 
 def test_windows_is_told_to_use_wsl():
@@ -26,16 +23,3 @@ def test_git_for_windows_keeps_line_ends(tmp_path):
     script = "git init -q; git add .; git -c core.autocrlf=true checkout-index -a --prefix=clone/"
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
     assert (tmp_path / "clone/build-web").read_bytes() == (SHARE / "scripts/build-web").read_bytes()
-
-
-def test_lupa_is_required_only_where_it_has_a_wheel():
-    declared = tomllib.loads((SHARE / "pyproject.toml").read_text())["project"]["dependencies"]
-    (lupa,) = [Requirement(line) for line in declared if line.startswith("lupa")]
-    assert [lupa.marker.evaluate({"python_version": python}) for python in ("3.14", "3.15")] == [True, False]
-
-
-def test_a_lua_scheduler_without_lupa_names_the_extra(monkeypatch):
-    monkeypatch.setitem(sys.modules, "lupa", None)
-    monkeypatch.delitem(sys.modules, "manor.verwalter.scheduler.lua_engine", raising=False)
-    with pytest.raises(engines.SchedulerLoadFailed, match="`lua` extra"):
-        engines.load(engines.Sources(directory="here", files={"main.lua": b""}))

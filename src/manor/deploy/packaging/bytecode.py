@@ -1,13 +1,15 @@
 """Compile the package's Python files, without the docstrings that every daemon would hold in memory.
 
 `python -OO` would also drop assertions, and the docstrings of classes, which the OpenAPI document quotes.
-If another version of Python has built the package, the node runs `python -m manor.deploy.packaging.bytecode DIRECTORY`.
+Only the target's version of Python can do it. If the building computer lacks that, the node runs
+`python -m manor.deploy.packaging.bytecode DIRECTORY`. Without a directory, it compiles what it gets on standard input.
 """
 
 from __future__ import annotations
 
 import ast
 import marshal
+import pickle
 import re
 import struct
 import sys
@@ -63,5 +65,14 @@ def compile_directory(directory: Path) -> None:
             write_whole(compiled, compile_module(str(file), file.read_bytes(), int(file.stat().st_mtime)))
 
 
+def _compile_input() -> None:
+    sources, mtime = pickle.load(sys.stdin.buffer)
+    compiled = {bytecode_path(name): compile_module(f"/{name}", source, mtime) for name, source in sources.items()}
+    pickle.dump(compiled, sys.stdout.buffer)
+
+
 if __name__ == "__main__":
-    compile_directory(Path(sys.argv[1]))
+    if len(sys.argv) > 1:
+        compile_directory(Path(sys.argv[1]))
+    else:
+        _compile_input()

@@ -6,7 +6,9 @@ import contextlib
 import fcntl
 import gzip
 import os
+import pickle
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -125,7 +127,7 @@ def _assemble(target: Target, version: str) -> bytes:
         "SIZE": str((dependencies.size_bytes + own.size_bytes) // 1024),
         "PYTHON": target.python,
         "NEXT_PYTHON": f"3.{int(target.python.partition('.')[2]) + 1}",
-        "HAS_BYTECODE": "true" if target.python == THIS_PYTHON else "false",
+        "HAS_BYTECODE": "true" if _find_python(target) else "false",
     }
     control = {path.name: _render(path, fields) for path in sources.walk(TEMPLATES / "control")}
     control["conffiles"] = File("".join(f"/{name}\n" for name in sorted(files) if name.startswith("etc/")).encode())
@@ -201,7 +203,8 @@ def _documentation(version: str) -> dict[str, File]:
 def _dependency_layer(target: Target) -> Layer:
     """Return the packed dependencies, from the cache if the lock file has not changed."""
     requirements = runtime_requirements((SHARE / "requirements.lock").read_text())
-    key = blake2b(repr((requirements, EXCLUDED.pattern, THIS_PYTHON, LAYER_FORMAT)).encode(), digest_size=8)
+    has_bytecode = _find_python(target) is not None
+    key = blake2b(repr((requirements, EXCLUDED.pattern, has_bytecode, LAYER_FORMAT)).encode(), digest_size=8)
     cached = sources.cache_directory() / "layers" / f"{target}-{key.hexdigest()}"
     with _locked(cached.parent):
         with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):  # missing or damaged: build it
@@ -223,25 +226,35 @@ def _dependency_layer(target: Target) -> Layer:
         return layer
 
 
+def _find_python(target: Target) -> str | None:
+    """Return a Python of the target's version on this computer."""
+    return sys.executable if target.python == THIS_PYTHON else shutil.which(f"/usr/bin/python{target.python}")
+
+
 def _with_bytecode(files: dict[str, File], target: Target, mtime: int) -> dict[str, File]:
-    """Add .pyc files if this interpreter can write the target's; otherwise postinst compiles on the node."""
-    if target.python != THIS_PYTHON:
+    """Add .pyc files if this computer can write the target's; otherwise postinst compiles on the node."""
+    python = _find_python(target)
+    if python is None:
         return files
-    return files | {
-        bytecode.bytecode_path(name): File(bytecode.compile_module(f"/{name}", file.content, mtime))
-        for name, file in files.items()
-        if bytecode.is_module(name)
-    }
+    modules = {name: file.content for name, file in files.items() if bytecode.is_module(name)}
+    # With -B, that Python leaves no bytecode of its own in this installation.
+    command = [python, "-BP", "-m", bytecode.__name__]
+    environment = os.environ | {"PYTHONPATH": str(PACKAGE.parent)}
+    done = subprocess.run(command, input=pickle.dumps((modules, mtime)), capture_output=True, env=environment)
+    if done.returncode != 0:
+        raise BuildFailed(f"{python} cannot compile manor:\n{done.stderr.decode(errors='replace').strip()}")
+    return files | {name: File(content) for name, content in pickle.loads(done.stdout).items()}
 
 
 def runtime_requirements(lock: str) -> str:
     """Drop the development tools from a lock file, by following the `# via` comments of `uv pip compile`."""
-    entries = {entry.partition("==")[0]: entry for entry in re.split(r"(?m)^(?=\w)", lock) if entry}
-    parents = {name: set(re.findall(r"(?m)^ +#(?: via)? +(\S.*)$", entry)) for name, entry in entries.items()}
+    # A package has an entry for each range of Python versions that needs another release of it.
+    entries = [(entry.partition("==")[0], entry) for entry in re.split(r"(?m)^(?=\w)", lock) if entry]
+    parents = [(name, set(re.findall(r"(?m)^ +#(?: via)? +(\S.*)$", entry))) for name, entry in entries]
     needed = {"manor (pyproject.toml)"}
-    while more := {name for name in entries.keys() - needed if parents[name] & needed}:
+    while more := {name for name, users in parents if users & needed} - needed:
         needed |= more
-    return "".join(entry for name, entry in entries.items() if name in needed)
+    return "".join(entry for name, entry in entries if name in needed)
 
 
 def unpack_wheels(requirements: str, target: Target, directory: Path) -> None:

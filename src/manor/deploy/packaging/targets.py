@@ -19,6 +19,7 @@ from manor.deploy.packaging.sources import PACKAGE
 SYSTEMS: Final = {"debian 12": "3.11", "debian 13": "3.13", "ubuntu 24.04": "3.12", "ubuntu 26.04": "3.14"}
 OLDEST: Final = {"debian": 12, "ubuntu": 24}
 MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}  # dpkg's name -> the kernel's
+_C_FLAGS: Final = ("-std=gnu23", "-static")
 THIS_PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
@@ -61,36 +62,33 @@ def local_target() -> Target:
 
 
 def has_compiler(architecture: str) -> bool:
-    """Whether the system can link a static Linux program for an architecture."""
-    compiler, _ = _system_compiler(architecture)
-    command = [*compiler, "-static", "-xc", "-", "-o", os.devnull]
+    """Whether the system can link a static Linux program in C23 for an architecture."""
+    compiler = _system_compiler(architecture)
+    command = [*compiler, *_C_FLAGS, "-xc", "-", "-o", os.devnull]
     if sys.platform != "linux" or not shutil.which(compiler[0]):
         return False
     program = b"#include <linux/openat2.h>\nint main(void) { return 0; }\n"
     return subprocess.run(command, input=program, capture_output=True).returncode == 0
 
 
-def _system_compiler(architecture: str) -> tuple[list[str], str]:
-    """Return the command, and the Debian packages that provide it."""
+def _system_compiler(architecture: str) -> list[str]:
     if architecture == local_architecture():
-        return shlex.split(os.environ.get("CC") or "cc"), "gcc libc6-dev"
-    triplet = f"{MACHINES[architecture]}-linux-gnu"
-    return [f"{triplet}-gcc"], f"gcc-{triplet.replace('_', '-')} libc6-dev-{architecture}-cross"
+        return shlex.split(os.environ.get("CC") or "cc")
+    return [f"{MACHINES[architecture]}-linux-gnu-gcc"]
 
 
 def compile_init(architecture: str, output: Path) -> None:
     """Compile manor-init as a static executable, with the system's compiler or else `ziglang`. Raises BuildFailed."""
-    compiler, packages = _system_compiler(architecture)
-    if find_spec("ziglang") and not has_compiler(architecture):
+    if has_compiler(architecture):
+        compiler = _system_compiler(architecture)
+    elif find_spec("ziglang"):
         compiler = [sys.executable, "-m", "ziglang", "cc", "-target", f"{MACHINES[architecture]}-linux-musl"]
-    remedy = f"run `sudo apt install {packages}`"
-    if not shutil.which(compiler[0]):
-        raise BuildFailed(f"manor needs a C compiler for {architecture}; {remedy}")
+    else:
+        remedy = "install GCC 16 with the C library's development files, or run `pip install ziglang`"
+        raise BuildFailed(f"manor needs a C23 compiler for {architecture}; {remedy}")
     unfinished = output.with_name(f".{output.name}.{os.getpid()}")
-    flags = ["-static", "-Os", "-s", "-o", str(unfinished), str(PACKAGE / "host/container/init.c")]
+    flags = [*_C_FLAGS, "-Os", "-s", "-o", str(unfinished), str(PACKAGE / "host/container/init.c")]
     done = subprocess.run([*compiler, *flags], capture_output=True, text=True, env=os.environ | {"LC_ALL": "C"})
-    if done.returncode != 0 and "ziglang" not in compiler and not has_compiler(architecture):
-        raise BuildFailed(f"manor needs the C library's development files for {architecture}; {remedy}")
     if done.returncode != 0:
         raise BuildFailed(f"cannot compile manor-init for {architecture}:\n{done.stderr.strip()}")
     unfinished.rename(output)

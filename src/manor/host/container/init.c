@@ -146,7 +146,7 @@ static void say(const char *what, const char *why)
     }
 }
 
-static _Noreturn void die(int status, const char *what, const char *why)
+[[noreturn]] static void die(int status, const char *what, const char *why)
 {
     say(what, why);
     if (exec_failed >= 0 && write(exec_failed, "", 1) < 0) {
@@ -155,7 +155,7 @@ static _Noreturn void die(int status, const char *what, const char *why)
     _exit(status);
 }
 
-static _Noreturn void fail(const char *what)
+[[noreturn]] static void fail(const char *what)
 {
     die(EXIT_OWN, what, strerror(errno));
 }
@@ -312,7 +312,7 @@ static void parse_options(char **word)
         } else if (!strcmp(option, "--directory")) {
             directory = value_of(&word);
         } else if (!strcmp(option, "--umask")) {
-            umask((mode_t)strtoul(value_of(&word), NULL, 8));
+            umask((mode_t)strtoul(value_of(&word), nullptr, 8));
         } else if (!strcmp(option, "--limit")) {
             add(&limits, value_of(&word));
         } else if (!strcmp(option, "--ids")) {
@@ -321,13 +321,13 @@ static void parse_options(char **word)
         } else if (!strcmp(option, "--user")) {
             parse_user(value_of(&word));
         } else if (!strcmp(option, "--capabilities")) {
-            capabilities = strtoull(value_of(&word), NULL, 16);
+            capabilities = strtoull(value_of(&word), nullptr, 16);
         } else if (!strcmp(option, "--set-id")) {
             set_id = 1;
-            gainable = strtoull(value_of(&word), NULL, 16);
+            gainable = strtoull(value_of(&word), nullptr, 16);
         } else if (!strcmp(option, "--exec-root")) {
             exec_root = 1;
-            exec_capabilities = strtoull(value_of(&word), NULL, 16);
+            exec_capabilities = strtoull(value_of(&word), nullptr, 16);
         } else if (!strcmp(option, "--same-group")) {
             same_group = 1;
         } else if (!strcmp(option, "--terminal")) {
@@ -341,7 +341,7 @@ static void parse_options(char **word)
         } else if (!strcmp(option, "--control")) {
             control = number_of(&word);
         } else if (!strcmp(option, "--restart")) {
-            restart_ms = (long long)(strtod(value_of(&word), NULL) * 1000);
+            restart_ms = (long long)(strtod(value_of(&word), nullptr) * 1000);
         } else {
             misused(option);
         }
@@ -368,7 +368,7 @@ static void enter_stage(int ready, int go)
 {
     char byte;
     must(unshare(CLONE_NEWUSER | CLONE_NEWNS), "user namespace");
-    must(mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL), "mounts");
+    must(mount(nullptr, "/", nullptr, MS_REC | MS_SLAVE, nullptr), "mounts");
     if (write(ready, "", 1) != 1 || read(go, &byte, 1) != 1) {
         die(EXIT_OWN, "user namespace", "the launcher exited before it wrote the id maps");
     }
@@ -397,7 +397,7 @@ static void enter_root(const char *root, const char *hostname)
     if (hostname) {
         must(sethostname(hostname, strlen(hostname)), "host name");
     }
-    must(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL), "private mounts");
+    must(mount(nullptr, "/", nullptr, MS_REC | MS_PRIVATE, nullptr), "private mounts");
     must(chdir(root), root);
     must(syscall(SYS_pivot_root, ".", "."), "pivot_root"); /* stacks the old root on the new one */
     must(umount2(".", MNT_DETACH), "unmount the host");
@@ -412,7 +412,7 @@ static void enter_root(const char *root, const char *hostname)
 static void before(char **word)
 {
     int born_in = -1, pid_file = -1;
-    const char *root = NULL, *hostname = NULL;
+    const char *root = nullptr, *hostname = nullptr;
     for (word += 2; *word && strcmp(*word, "--") != 0; word++) {
         if (!strcmp(*word, "--group")) {
             int fd = number_of(&word);
@@ -431,7 +431,7 @@ static void before(char **word)
             int fd = number_of(&word);
             must(setns(fd, CLONE_NEWUSER), "user namespace");
             must(unshare(CLONE_NEWNS), "mounts");
-            must(mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL), "mounts");
+            must(mount(nullptr, "/", nullptr, MS_REC | MS_SLAVE, nullptr), "mounts");
             close(fd);
         } else if (!strcmp(*word, "--directory")) {
             int number = number_of(&word);
@@ -478,7 +478,7 @@ static void before(char **word)
     if (root) {
         enter_root(root, hostname);
     }
-    execve(word[1], word + 1, (char *[]){NULL});
+    execve(word[1], word + 1, (char *[]){nullptr});
     fail(word[1]);
 }
 
@@ -489,8 +489,8 @@ static const unsigned long PSEUDO = MS_NOSUID | MS_NODEV | MS_NOEXEC;
 static void cover_with_itself(const char *path)
 {
     if (access(path, F_OK) == 0) {
-        must(mount(path, path, NULL, MS_BIND | MS_REC, NULL), path);
-        must(mount(NULL, path, NULL, MS_BIND | MS_REMOUNT | MS_RDONLY | PSEUDO, NULL), path);
+        must(mount(path, path, nullptr, MS_BIND | MS_REC, nullptr), path);
+        must(mount(nullptr, path, nullptr, MS_BIND | MS_REMOUNT | MS_RDONLY | PSEUDO, nullptr), path);
     }
 }
 
@@ -503,7 +503,7 @@ static void hide(const char *path)
     if (S_ISDIR(status.st_mode)) {
         must(mount("none", path, "tmpfs", MS_RDONLY | PSEUDO, "size=4k,nr_inodes=1"), path);
     } else {
-        must(mount("/dev/null", path, NULL, MS_BIND, NULL), path);
+        must(mount("/dev/null", path, nullptr, MS_BIND, nullptr), path);
     }
 }
 
@@ -511,13 +511,15 @@ static void hide(const char *path)
 static const char *const HIDDEN[] = {
     "/proc/acpi", "/proc/asound", "/proc/interrupts", "/proc/kcore", "/proc/keys", "/proc/latency_stats",
     "/proc/timer_list", "/proc/timer_stats", "/proc/sched_debug", "/proc/scsi",
-    "/sys/firmware", "/sys/devices/virtual/powercap", NULL,
+    "/sys/firmware", "/sys/devices/virtual/powercap", nullptr,
 };
-static const char *const READ_ONLY[] = {"/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger", NULL};
+static const char *const READ_ONLY[] = {
+    "/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger", nullptr,
+};
 
 /* bubblewrap binds the host's own device nodes, so root inside must not change their mode or owner. */
 static const char *const DEVICES[] = {
-    "/dev/full", "/dev/null", "/dev/random", "/dev/tty", "/dev/urandom", "/dev/zero", NULL,
+    "/dev/full", "/dev/null", "/dev/random", "/dev/tty", "/dev/urandom", "/dev/zero", nullptr,
 };
 
 static void protect_devices(void)
@@ -551,7 +553,7 @@ static void mount_devices(void)
         snprintf(options + strlen(options), sizeof options - strlen(options), ",gid=%u", (unsigned int)status.st_gid);
     }
     must(mount("devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, options), "/dev/pts");
-    if (mount("mqueue", "/dev/mqueue", "mqueue", PSEUDO, NULL) < 0 && errno != ENOENT && errno != ENODEV) {
+    if (mount("mqueue", "/dev/mqueue", "mqueue", PSEUDO, nullptr) < 0 && errno != ENOENT && errno != ENODEV) {
         fail("/dev/mqueue");
     }
 }
@@ -559,20 +561,20 @@ static void mount_devices(void)
 static void arrange_mounts(void)
 {
     if (system_mounts) {
-        must(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL), "private mounts");
-        must(mount("sysfs", "/sys", "sysfs", MS_RDONLY | PSEUDO, NULL), "/sys"); /* first: cgroups are moved into it */
+        must(mount(nullptr, "/", nullptr, MS_REC | MS_PRIVATE, nullptr), "private mounts");
+        must(mount("sysfs", "/sys", "sysfs", MS_RDONLY | PSEUDO, nullptr), "/sys"); /* first: cgroups are moved into it */
     }
     for (int i = 0; i < moves.count; i += 2) {
-        must(mount(moves.items[i], moves.items[i + 1], NULL, MS_MOVE, NULL), moves.items[i + 1]);
+        must(mount(moves.items[i], moves.items[i + 1], nullptr, MS_MOVE, nullptr), moves.items[i + 1]);
         if (!system_mounts && rmdir(moves.items[i]) < 0) {
             unlink(moves.items[i]); /* if this fails too, a harmless empty mount point remains */
         }
     }
     if (system_mounts) {
-        must(mount("proc", "/proc", "proc", PSEUDO, NULL), "/proc");
+        must(mount("proc", "/proc", "proc", PSEUDO, nullptr), "/proc");
         mount_devices();
     } else if (pid_one) {
-        must(mount("proc", "/proc", "proc", PSEUDO, NULL), "/proc"); /* bubblewrap's shows the outer namespace */
+        must(mount("proc", "/proc", "proc", PSEUDO, nullptr), "/proc"); /* bubblewrap's shows the outer namespace */
     }
     for (int i = 0; i < sysctls.count; i += 2) {
         write_setting(sysctls.items[i], sysctls.items[i + 1]);
@@ -706,7 +708,7 @@ static void set_limits(void)
     }
 }
 
-static int is_kept(int fd)
+static bool is_kept(int fd)
 {
     for (int i = 0; i < keep.count; i++) {
         if (atoi(keep.items[i]) == fd) {
@@ -777,7 +779,7 @@ static void execute(char **words, char **variables)
     /* sigaction() refuses the C library's own two signals, which posix_spawn() leaves ignored. */
     static const struct sigaction standard; /* zeros are SIG_DFL in the kernel's smaller struct too */
     for (int number = 1; number <= SIGRTMAX; number++) {
-        syscall(SYS_rt_sigaction, number, &standard, NULL, sizeof(uint64_t)); /* fails for KILL and STOP */
+        syscall(SYS_rt_sigaction, number, &standard, nullptr, sizeof(uint64_t)); /* fails for KILL and STOP */
     }
     for (int i = 0; i < ignored.count; i++) {
         signal(atoi(ignored.items[i]), SIG_IGN);
@@ -792,7 +794,7 @@ static void execute(char **words, char **variables)
         }
         sigset_t none;
         sigemptyset(&none);
-        sigprocmask(SIG_SETMASK, &none, NULL);
+        sigprocmask(SIG_SETMASK, &none, nullptr);
         search(words, variables);
         what = words[0];
     }
@@ -935,8 +937,8 @@ static void execute_request(char **words, char **variables)
     directory = *words[1] ? words[1] : directory;
     gid_t numbers[64];
     size_t count = 0;
-    for (char *part = strtok(words[2], ":"); part && count < 64; part = strtok(NULL, ":")) {
-        numbers[count++] = (gid_t)strtoul(part, NULL, 10);
+    for (char *part = strtok(words[2], ":"); part && count < 64; part = strtok(nullptr, ":")) {
+        numbers[count++] = (gid_t)strtoul(part, nullptr, 10);
     }
     if (count >= 2 && (numbers[0] != getuid() || numbers[1] != getgid())) {
         must(setgroups(count - 1, numbers + 1), "cannot switch user");
@@ -955,7 +957,7 @@ static void execute_request(char **words, char **variables)
 }
 
 /* Reap the children that have exited. Returns 1, with its status, if `program` is among them. */
-static int has_exited(pid_t program, int *status)
+static bool has_exited(pid_t program, int *status)
 {
     for (pid_t pid; (pid = waitpid(-1, status, WNOHANG)) > 0;) {
         if (pid == program) {
@@ -966,10 +968,10 @@ static int has_exited(pid_t program, int *status)
 }
 
 /* Hang up on the client, and stay until every process that its program left behind has exited. */
-static _Noreturn void outlive_orphans(void)
+[[noreturn]] static void outlive_orphans(void)
 {
     syscall(SYS_close_range, 0, ~0U, 0);
-    while (wait(NULL) > 0) {
+    while (wait(nullptr) > 0) {
     }
     _exit(0);
 }
@@ -1072,7 +1074,7 @@ static struct sink *unfinished_sink(struct stream *stream)
             return &stream->sinks[i];
         }
     }
-    return NULL;
+    return nullptr;
 }
 
 /* A slow sink stops us from reading, which blocks the container's writes, but never our handling of signals. */
@@ -1241,7 +1243,7 @@ static void run(void)
             return; /* the launcher is gone */
         }
         if (events[1].revents) {
-            int connection = accept4(control, NULL, NULL, SOCK_CLOEXEC);
+            int connection = accept4(control, nullptr, nullptr, SOCK_CLOEXEC);
             if (connection >= 0) {
                 if (fork() == 0) {
                     serve(connection);
@@ -1273,7 +1275,7 @@ static int be_parent_of(char **words, const sigset_t *all)
         execute(words, environ);
     }
     for (;;) {
-        int status, number = sigwaitinfo(all, NULL);
+        int status, number = sigwaitinfo(all, nullptr);
         if (number > 0 && number != SIGCHLD) {
             kill(child, number);
         }
@@ -1289,7 +1291,7 @@ int main(int argc, char **argv)
 {
     sigset_t all;
     memset(&all, 0xff, sizeof all); /* musl's sigfillset() leaves out signal 34 */
-    sigprocmask(SIG_SETMASK, &all, NULL);
+    sigprocmask(SIG_SETMASK, &all, nullptr);
     signal(SIGCHLD, SIG_DFL); /* if the caller ignores it, the kernel discards the statuses of our children */
     if (argc > 1 && !strcmp(argv[1], "--before")) {
         before(argv);
@@ -1300,7 +1302,7 @@ int main(int argc, char **argv)
     parse_options(argv);
     prctl(PR_SET_NAME, "manor-init", 0, 0, 0);
     size_t size = 0;
-    char *text = environment_fd >= 0 ? content_of(environment_fd, &size) : NULL;
+    char *text = environment_fd >= 0 ? content_of(environment_fd, &size) : nullptr;
     environment = vector_of(text, size, pid_names.count);
     if (pid_one) {
         groups_allowed = may_set_groups();

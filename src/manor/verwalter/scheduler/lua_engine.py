@@ -8,13 +8,10 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
+from lupa import lua54
+
 from manor.model.schedule import hash_of
 from manor.verwalter.scheduler.engines import Log, Result, Run, SchedulerFailed, SchedulerLoadFailed, Sources, checked
-
-try:
-    from lupa import lua54
-except ModuleNotFoundError as error:
-    raise SchedulerLoadFailed("a Lua scheduler needs the package lupa; install manor with its `lua` extra") from error
 
 DEPTH_MAX: Final = 100
 

@@ -66,7 +66,7 @@ def _tell(browser, line):
 def _browser(cluster):
     urls = [f"http://{cluster.address(node)}/" for node in cluster.names]
     with _network_beside(cluster) as network:
-        command = ["nsenter", f"--net={network}", "scripts/node", "web/tests/storefront-visitors.ts", *urls]
+        command = ["nsenter", f"--net={network}", "node", "web/tests/storefront-visitors.ts", *urls]
         with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as browser:
             try:
                 yield browser
