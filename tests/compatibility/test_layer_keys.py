@@ -1,6 +1,7 @@
 """A deployment hands a service's writable layers over exactly when Docker would keep its containers."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -94,6 +95,14 @@ def test_a_release_without_digests_hands_its_layers_on(node, monkeypatch, tmp_pa
         earlier.setattr(compose_project, "record_container_digests", lambda _project, _root, release, _keys: release)
         old = deploy_from_clone(node, monkeypatch, tmp_path / "v1")
     write_files(Path(), change)
+
+    def build(options, directory, *rest):
+        """vagga deletes the images that it replaces."""
+        shutil.rmtree(find_store(directory) / ".roots" / old.image, ignore_errors=True)
+        build_without_vagga(options, directory, *rest)
+
+    monkeypatch.setattr(compose_project, "build_role_images", build)
+    assert cli.main(["deploy", "--dry-run", "--yes"]) == 0
     assert cli.main(["deploy", "--no-follow", "--yes", "--version", "v2"]) == 0
     new = ReleaseSpec.read(node.releases.metadata("shop", "v2")).daemons["web"]
     assert old.layer_key is None and old.image != new.image

@@ -75,6 +75,8 @@ class BuiltRelease:
     replaces: Checked | None = field(default=None, kw_only=True)
     # Those of its images that no service uses; see `assemble/kept_images.py`.
     unused_images: Collection[str] = field(default=(), kw_only=True)
+    # The digests that the running release lacks; see `assemble/layer_keys.py`.
+    stored_digests: Mapping[str, str | None] = field(default_factory=dict, kw_only=True)
 
     def with_spec(self, spec: ReleaseSpec) -> Self:
         return replace(self, spec=spec)

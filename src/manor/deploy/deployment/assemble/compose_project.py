@@ -45,7 +45,7 @@ from manor.deploy.deployment.assemble.image_files import read_image_files
 from manor.deploy.deployment.assemble.image_pins import ImagePins
 from manor.deploy.deployment.assemble.image_settings import check_image_settings
 from manor.deploy.deployment.assemble.image_volumes import find_image_volumes
-from manor.deploy.deployment.assemble.layer_keys import record_container_digests
+from manor.deploy.deployment.assemble.layer_keys import digest_stored_images, record_container_digests
 from manor.deploy.deployment.assemble.lost_files import compose_files, find_lost_files
 from manor.deploy.deployment.assemble.lost_variables import (
     find_lost_variables,
@@ -255,7 +255,8 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     """Build the images, and return the finished release."""
     project = compiled.project
     facts = compiled.facts
-    release = _build_pinned(compiled, builder, review)
+    stored = digest_stored_images(facts.running, compiled.root, compiled.generated)
+    release = dataclasses.replace(_build_pinned(compiled, builder, review), stored_digests=stored)
     review.report(compose_checks.check_shared_volumes(compiled, release.spec))
     release, findings = finish_release(
         project, compiled.native, release, facts.running, facts.node_architectures, builder.read_files

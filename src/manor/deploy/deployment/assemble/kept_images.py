@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from manor.config.findings import Finding, Severity
 from manor.deploy.client.connection import Connection
 from manor.deploy.deployment.assemble.build_inputs import digest_inputs
-from manor.deploy.deployment.assemble.layer_keys import with_layer_keys, with_missing_digests
+from manor.deploy.deployment.assemble.layer_keys import with_layer_keys
 from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.missing_images import images_on
 from manor.deploy.deployment.queries import fetch_role
@@ -32,13 +32,14 @@ def keep_running_images(connection: Connection, release: BuiltRelease, review: R
     if not is_from_show and (release.compose is None or spec.origin is None):
         return release
     running = fetch_visible_release(connection, release.name, fetch_role(connection, release.name).destination)
-    running = with_missing_digests(running, release)
     if is_from_show:
-        return release.with_spec(with_layer_keys(spec, running, pull=pull))
+        return release.with_spec(with_layer_keys(spec, running, release.stored_digests, pull=pull))
     inputs = {name: digest for name, record in spec.services.items() if (digest := digest_inputs(release, record))}
     known = running.origin.image_inputs if running.origin else {}
     kept = {} if pull else dict(_find_equal(connection, release, running, inputs))
-    spec = with_layer_keys(spec.map_services(lambda name, record: kept.get(name, record)), running, pull=pull)
+    spec = with_layer_keys(
+        spec.map_services(lambda name, record: kept.get(name, record)), running, release.stored_digests, pull=pull
+    )
 
     images = {record.image for record in spec.services.values()}
     recorded = {image: known[image] for image in images & known.keys()}

@@ -6,14 +6,17 @@ mounted files, its secrets and what follows from other services, so its name can
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
 import re
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.deploy.compose.encryption import Encryptor
@@ -22,8 +25,10 @@ from manor.deploy.deployment.assemble.build_inputs import digest_inputs
 from manor.deploy.deployment.assemble.start_times import base_digest
 from manor.deploy.deployment.file_times import mounted_layers
 from manor.deploy.deployment.release import BuiltRelease, BuiltService
+from manor.host.kernel.files import write_whole
 from manor.image_delivery.source import shared_layers
 from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.vagga.image_store.location import find_store
 
 # These say how the image is obtained, and when or how many containers start.
 _NOT_OF_THE_CONTAINER: Final = ("build", "pull_policy", "scale", "depends_on", "profiles", "develop")
@@ -61,19 +66,23 @@ def _join_digests(image: str, key: str = "", settings: str = "") -> str | None:
     return f"{hashlib.sha256(image.encode()).hexdigest()[:16]}.{key}.{settings}" if image else None
 
 
-def with_missing_digests(running: ReleaseSpec, release: BuiltRelease) -> ReleaseSpec:
-    """Add the digests that a release stored by 1.1.0 or earlier lacks, from those of its images that are still here."""
+def digest_stored_images(running: ReleaseSpec, root: Path, generated: Path) -> dict[str, str | None]:
+    """Return the `container_digest` by image that a release of 1.1.0 or earlier lacks, if this checkout built it.
 
-    def completed(name: str, old: ServiceRecord) -> ServiceRecord:
-        new = release.spec.daemons.get(name)
-        if old.container_digest or new is None or new.image == old.image:
-            return old
-        root = release.root_of(new.image)
-        if root is None or not (old_root := root.parents[1] / old.image / "root").is_dir():
-            return old
-        return replace(old, container_digest=_join_digests(_digest_own_files(old_root)))
-
-    return replace(running, daemons={name: completed(name, old) for name, old in running.daemons.items()})
+    A build deletes the images that it replaces, also in a dry run, so their digests are kept in the `generated` files.
+    """
+    lacking = {record.image for record in running.daemons.values() if not record.container_digest}
+    if not lacking:
+        return {}
+    file, known = generated / "stored-images.json", {}
+    with contextlib.suppress(FileNotFoundError):
+        known = msgspec.json.decode(file.read_bytes(), type=dict[str, str | None])
+    for image in lacking - known.keys():
+        for images in (find_store(root) / ".roots", generated / "on-node"):
+            if (images / image / "files").is_file():
+                known[image] = _join_digests(_digest_own_files(images / image / "root"))
+    write_whole(file, msgspec.json.encode(known), mode=0o600)
+    return known
 
 
 def _digest_own_files(root: Path) -> str:
@@ -108,15 +117,18 @@ def _own_settings(service: Data, directory: Path, root: Path) -> Data:
     }
 
 
-def with_layer_keys(spec: ReleaseSpec, running: ReleaseSpec, *, pull: bool) -> ReleaseSpec:
+def with_layer_keys(
+    spec: ReleaseSpec, running: ReleaseSpec, stored: Mapping[str, str | None], *, pull: bool
+) -> ReleaseSpec:
     """Give each daemon the `layer_key` of the running one if its container is the same, and otherwise a new one.
 
     As in `kept_images.py`, another build of the same inputs counts as the same image, unless `pull` asks for it.
+    `stored` is the result of `digest_stored_images`.
     """
 
     def is_same(new: ServiceRecord, old: ServiceRecord) -> bool:
         has_same_inputs = not pull and _may_be_same(new.container_inputs, old.container_inputs)
-        return has_same_inputs or _may_be_same(new.container_digest, old.container_digest)
+        return has_same_inputs or _may_be_same(new.container_digest, old.container_digest or stored.get(old.image))
 
     def key(new: ServiceRecord, old: ServiceRecord | None) -> str | None:
         if old is not None and old.image == new.image:
