@@ -240,11 +240,22 @@ def _dismiss(role: RoleRound, _action: actions.Dismiss) -> str:
     return f"stays on {role.state.version}; earlier rollbacks are dismissed"
 
 
+def _refusal_during(role: RoleRound, update: Update) -> ActionRefused:
+    """Return the refusal of an action that needs an update of its own. One that is kept may never end by itself."""
+    if update.fault is None or not is_replaceable(update):
+        return ActionRefused("an update is running; wait until it ends")
+    service = f"{role.name}/{update.fault.subject or 'SERVICE'}"
+    return ActionRefused(
+        f"the update to {role.incoming_version} has failed and is kept; deploy a fix, run `manor rollback -p "
+        f"{role.name}`, or try again with `manor stop {service}` and `manor start {service}`"
+    )
+
+
 def _rollback_to(role: RoleRound, version: str) -> str:
     if role.state.update is not None and role.state.update.rollback and version == role.state.version:
         return _revert(role, actions.Revert(role=role.name))
     if role.state.update is not None:
-        raise ActionRefused("an update is running; wait until it ends")
+        raise _refusal_during(role, role.state.update)
     _require_images(role, version)
     if version not in slots.history(role):
         is_older = version_key(version) < version_key(role.state.version)
@@ -343,7 +354,7 @@ def _restart(role: RoleRound, action: actions.Restart) -> str:
     if daemon is not None and daemon not in role.declaration.daemons:
         raise ActionRefused(f"unknown daemon `{daemon}`; known are {', '.join(role.declaration.daemons) or 'none'}")
     if state.update is not None:
-        raise ActionRefused("an update is running; wait until it ends")
+        raise _refusal_during(role, state.update)
     slots.begin(role, state.version, restart=role.declaration.daemons if daemon is None else (daemon,))
     if daemon is not None and (update := role.state.update) is not None:
         # A restart runs the same code, so it needs no migration and no canary.
@@ -366,7 +377,7 @@ def _migrate(role: RoleRound, action: actions.Migrate) -> str:
     if state.preparing_ts is not None or (state.update is not None and has_only_migrations(state.update)):
         return "the migrations are running already"
     if state.update is not None:
-        raise ActionRefused("an update is running; wait until it ends")
+        raise _refusal_during(role, state.update)
     slots.begin(role, state.version, kind=MigrationUpdate)
     return f"migrations of {state.version}"
 
