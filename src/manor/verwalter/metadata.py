@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import logging
 import os
+import stat
 import time
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ import msgspec
 
 from manor.config.errors import ConfigError
 from manor.config.loader import load_data
+from manor.host.kernel.files import find_mode
 from manor.host.kernel.inotify import Watches
 
 log = logging.getLogger(__name__)
@@ -95,13 +97,13 @@ def _read_directory(directory: Path, reading: _Reading, depth: int) -> dict[str,
             reading.complain(path, "a name that is not plain text; rename it")
             continue
         try:
-            is_directory, is_file = path.is_dir(), path.is_file()
+            mode = find_mode(path)
         except OSError as error:
             reading.complain(path, str(error.strerror))
             continue
-        if is_directory:
+        if stat.S_ISDIR(mode):
             key, value = name, _read_directory(path, reading, depth + 1)
-        elif name.endswith(SUFFIX) and is_file:
+        elif name.endswith(SUFFIX) and stat.S_ISREG(mode):
             reading.files += 1
             if reading.files == FILES_MAX + 1:
                 reading.complain(path, f"more than {FILES_MAX} files; the rest is left out")

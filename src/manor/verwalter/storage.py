@@ -18,7 +18,7 @@ import zstandard
 
 from manor.config.errors import ManorError
 from manor.host.kernel.clock import newest_first
-from manor.host.kernel.files import UNFINISHED, write_whole
+from manor.host.kernel.files import UNFINISHED, exists, write_whole
 from manor.model.schedule import BadSchedule, Envelope, decode, encode
 
 # For 10,000 members, election.json has 1 MiB, and deployed.json has less.
@@ -170,7 +170,7 @@ class Storage:
         """Make a written schedule survive a power loss. Blocks for as long as the disk needs. Raises OSError."""
         kept = self._kept / _kept_name(envelope)
         # The copy may have been deleted, or pruned at once because the clock was set back.
-        if not kept.exists():
+        if not exists(kept):
             write_whole(kept, zstandard.compress(encode(envelope), 1), mode=0o600)
         for path in (kept, self.directory / "schedule.json", self._kept, self.directory):
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

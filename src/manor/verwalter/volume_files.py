@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, get_args
 
 from manor.config.errors import ManorError
+from manor.host.kernel.files import exists
 from manor.host.volumes.attached import replicated_path
 from manor.host.volumes.disk.volume import Volume
 from manor.host.volumes.fence import remove_fence
@@ -37,7 +38,7 @@ def find_volume(master: Path, key: str) -> Volume:
 def find_current_local_volume(master: Path, key: str) -> Volume:
     """Return the directory on this node's disk, also of a replicated volume. Raises ManorError if that is outdated."""
     volume = _find_local_volume(master, key)
-    return _current(volume, master, key) if volume.path.exists() else volume
+    return _current(volume, master, key) if exists(volume.path) else volume
 
 
 def delete_volume(master: Path, key: str, *, wait: bool = True) -> None:

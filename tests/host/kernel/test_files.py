@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from manor.host.kernel import mounts
-from manor.host.kernel.files import remove_tree, write_whole
+from manor.host.kernel.files import exists, remove_tree, write_whole
 
 
 def test_a_reader_sees_one_whole_version_whoever_writes(tmp_path: Path) -> None:
@@ -101,3 +101,10 @@ write_whole(pathlib.Path("state"), b"new", durable=True)
 """
     assert subprocess.run([sys.executable, "-c", script], cwd=tmp_path).returncode == 9
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_file_that_cannot_be_examined_is_not_taken_for_a_missing_one(tmp_path):
+    (tmp_path / "file").touch()
+    assert [exists(tmp_path / name) for name in ("file", "none", "file/none")] == [True, False, False]
+    with pytest.raises(OSError, match="File name too long"):
+        exists(tmp_path / ("x" * 300))

@@ -20,6 +20,7 @@ from manor.host.ceph.pool import Pool
 from manor.host.ceph.programs import StorageError, run
 from manor.host.kernel import mounts
 from manor.host.kernel.file_systems import sync_file_system
+from manor.host.kernel.files import exists
 from manor.host.volumes.attached import RUNTIME_DIRECTORY, attached_path
 from manor.host.volumes.disk.volume import Volume
 
@@ -196,5 +197,5 @@ class Attachment:
         usage = os.statvfs(self.root)
         free = min(usage.f_bavail / usage.f_blocks, usage.f_favail / usage.f_files)
         self.used_percent = int((1 - free) * 20) * 5
-        self.exists = self.volume.exists()
+        self.exists = exists(self.volume)
         self.is_staging = Volume(self.volume).is_staging()

@@ -18,7 +18,7 @@ from manor.config.display import format_size
 from manor.data.storage.file_system_check import ImageDamaged
 from manor.host.ceph.programs import StorageError
 from manor.host.kernel.file_systems import sync_file_system
-from manor.host.kernel.files import remove_tree, write_whole
+from manor.host.kernel.files import exists, remove_tree, write_whole
 from manor.host.volumes.disk.volume import Volume, rename_durably
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
 from manor.model.volumes.damage import Damage
@@ -27,13 +27,13 @@ from manor.model.volumes.space import Space, require_space
 
 def require_live(root: Path) -> None:
     """Check that a mounted RBD image has the volume's last write."""
-    if (root / "retired").exists():
+    if exists(root / "retired"):
         node = (root / "retired").read_text()
         raise StorageError(
             f"its data has moved to the disk of {node}; deploy it with `replicated: false`, "
             f"and start {node} or give it up with `manor node forget {node}`"
         )
-    if not (root / "complete").exists():
+    if not exists(root / "complete"):
         raise ImageDamaged(Damage.INCOMPLETE, "its image was never filled")
 
 
@@ -42,7 +42,7 @@ def is_new(root: Path) -> bool:
 
     The schedule cannot tell, because that of a returning node may be older.
     """
-    return (root / "new").exists()
+    return exists(root / "new")
 
 
 def end_first_start(root: Path) -> None:
@@ -53,9 +53,9 @@ def unhide(local: Volume) -> None:
     """Undo the first step of `Conversion.switch_in`."""
     hidden = local.hidden(".replicating")
     # If both exist, the volume was restored after it was hidden.
-    if hidden.exists() and local.path.exists():
+    if exists(hidden) and exists(local.path):
         local.set_aside(hidden)
-    elif hidden.exists():
+    elif exists(hidden):
         rename_durably(hidden, local.path)
 
 
@@ -85,7 +85,7 @@ class Conversion:
 
     def _is_retired_by(self, node: str) -> bool:
         marker = self.root / "retired"
-        return marker.exists() and marker.read_text() == node
+        return exists(marker) and marker.read_text() == node
 
     def revive(self, lost_on: str) -> None:
         """Serve the RBD image again if the node that has retired it is gone for good."""
@@ -93,7 +93,7 @@ class Conversion:
             (self.root / "retired").unlink()
 
     def copy_in(self) -> None:
-        if not self.local.path.exists():
+        if not exists(self.local.path):
             # The volume was already switched under an earlier leader.
             require_live(self.root)
             return
@@ -105,11 +105,11 @@ class Conversion:
     def switch_in(self, *, has_existed: bool) -> None:
         with self.local.locked(purpose="the conversion"):
             unhide(self.local)
-            if self.local.path.exists():
+            if exists(self.local.path):
                 self._move_in()
             elif has_existed:
                 require_live(self.root)
-            elif not (self.root / "complete").exists():
+            elif not exists(self.root / "complete"):
                 make_volumes_dir(self._in_image.path.parent)
                 self._mark("new")
                 self._mark("complete")
@@ -136,7 +136,7 @@ class Conversion:
         try:
             self._copy_replaced()
             # The path is missing if nothing has used the volume yet.
-            if self._in_image.path.exists():
+            if exists(self._in_image.path):
                 self._copy_to_disk(self._in_image, self.local.hidden(".unreplicating"), final=final)
         except BaseException:
             discard_copy_out(self.local)
@@ -145,12 +145,12 @@ class Conversion:
     def _copy_replaced(self) -> None:
         for kept in sorted(self._in_image.path.parent.glob(".replaced/*")):
             target = self.local.hidden(".replaced").with_name(kept.name)
-            if kept.is_dir() and not target.exists():
+            if kept.is_dir() and not exists(target):
                 self._copy_to_disk(Volume(kept), self.local.hidden(".keeping"), final=True)
                 rename_durably(self.local.hidden(".keeping"), target)
 
     def _copy_to_disk(self, source: Volume, directory: Path, *, final: bool) -> None:
-        needed = source.size() - (Volume(directory).size() if directory.exists() else 0)
+        needed = source.size() - (Volume(directory).size() if exists(directory) else 0)
         require_space(self.node, [Space(needed=needed, available=self.local.available())])
         source.copy_to(directory, final=final)
         sync_file_system(directory)
@@ -161,9 +161,9 @@ class Conversion:
             self.copy_out(final=True)
             self._mark("retired")
         staged = self.local.hidden(".unreplicating")
-        if staged.exists():
+        if exists(staged):
             # What is there is a stale copy from before the volume was replicated.
-            if self.local.path.exists():
+            if exists(self.local.path):
                 self.local.set_aside(self.local.path)
             self.local.swap_in(staged)
 

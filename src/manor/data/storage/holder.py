@@ -21,6 +21,7 @@ from manor.data.storage.file_system_check import ImageDamaged
 from manor.host.ceph.pool import Pool
 from manor.host.ceph.programs import StorageError
 from manor.host.journal import log
+from manor.host.kernel.files import exists
 from manor.host.volumes.attached import attached_path
 from manor.host.volumes.disk.sealed_copy import SealedCopy
 from manor.host.volumes.disk.volume import Volume
@@ -179,7 +180,7 @@ class Holder:
         if not assignment.has_existed:
             self._refuse_to_hide_data()
         self._allocate(assignment.replication.size)
-        has_source = not assignment.has_existed or self._find_local(self._key).path.exists()
+        has_source = not assignment.has_existed or exists(self._find_local(self._key).path)
         attachment = self._attach(may_format=has_source)
         attachment.fill_device()
         return attachment

@@ -15,7 +15,7 @@ import msgspec
 
 from manor.data.transfer.order import Order
 from manor.host.journal import log_to_journal
-from manor.host.kernel.files import write_whole
+from manor.host.kernel.files import exists, write_whole
 from manor.host.volumes import WORKERS_DIRECTORY
 
 _JOURNALS: Final = Path("/var/lib/manor-transfer")
@@ -39,7 +39,7 @@ def _run(id: str) -> None:
 
     file = WORKERS_DIRECTORY / f"{id}.json"
     journal_file = _JOURNALS / file.name
-    if journal_file.exists():
+    if exists(journal_file):
         journal = msgspec.json.decode(journal_file.read_bytes(), type=Journal)
     else:
         journal = Journal(order=msgspec.json.decode(file.read_bytes(), type=Order))

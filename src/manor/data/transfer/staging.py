@@ -17,7 +17,7 @@ from manor.data.backup.snapshots import BackupSnapshot, StoredBackup
 from manor.data.transfer.agents import Agents
 from manor.data.transfer.channel import Pass, pull
 from manor.data.transfer.order import Content, Order
-from manor.host.kernel.files import locked_directory, remove_tree
+from manor.host.kernel.files import exists, locked_directory, remove_tree
 from manor.host.kernel.mounts import is_mount_point
 from manor.host.volumes.disk.volume import Volume
 from manor.host.volumes.presence import require_current
@@ -79,9 +79,9 @@ class Stager:
             contextlib.suppress(FileNotFoundError, BlockingIOError),
             locked_directory(staging, fcntl.LOCK_EX | fcntl.LOCK_NB),
         ):
-            if complete.exists() and complete.read_text() != self._transfer_id(step):
+            if exists(complete) and complete.read_text() != self._transfer_id(step):
                 return
-            if (staging / "snapshot/dump").exists():
+            if exists(staging / "snapshot/dump"):
                 isolated.remove_containers(self.node.target(step.volume))
             complete.unlink(missing_ok=True)
             for name in ("data", "snapshot"):
@@ -101,7 +101,7 @@ class Stager:
             if isinstance(snapshot, StoredBackup) and snapshot.node != self.node.name:
                 self._download(snapshot)
             # Loading can be deferred only if backups are enabled, because the backup daemon does it.
-            may_defer = content.may_defer and self.node.config_file.exists()
+            may_defer = content.may_defer and exists(self.node.config_file)
             save_point(self.node.target(key), self.order.id)
             restore.stage(self.node, snapshot, key, self.order.id, may_defer=may_defer)
         elif content.upload:

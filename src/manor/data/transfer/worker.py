@@ -24,7 +24,7 @@ from manor.data.transfer.agents import Agents
 from manor.data.transfer.channel import Sender
 from manor.data.transfer.order import Order
 from manor.data.transfer.staging import Stager
-from manor.host.kernel.files import write_whole
+from manor.host.kernel.files import exists, write_whole
 from manor.host.kernel.forked_call import ForkedCall
 from manor.host.volumes.disk.sealed_copy import SealedCopy
 from manor.host.volumes.presence import Label
@@ -56,7 +56,7 @@ class Worker:
         self._locks: contextlib.ExitStack | None = None
         self._retry_at = 0.0
         self._is_committed = False
-        self._is_known = journal_file.exists()  # the leader has had the operation
+        self._is_known = exists(journal_file)  # the leader has had the operation
         self._started_at = self._heard_at = time.monotonic()
 
     def run(self) -> None:
@@ -71,7 +71,7 @@ class Worker:
         try:
             view = self._agents.report(replace(progress, waits_for=self._awaited_holder()))
         except ManorError:
-            goes_on = self._journal_file.exists() or time.monotonic() - self._heard_at < _CUT_OFF_MAX_S
+            goes_on = exists(self._journal_file) or time.monotonic() - self._heard_at < _CUT_OFF_MAX_S
         else:
             self._heard_at = time.monotonic()
             goes_on = self._follow(view)
@@ -183,7 +183,7 @@ class Worker:
         return SealedCopy(self._stager.volume(key), self._order.id)
 
     def _sealed_inodes(self) -> dict[str, int]:
-        if not self._journal_file.exists():
+        if not exists(self._journal_file):
             return {}
         return msgspec.json.decode(self._journal_file.read_bytes(), type=Journal).inodes
 

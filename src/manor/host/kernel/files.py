@@ -239,3 +239,21 @@ def _moves_up(name: str, source: int, new_name: str, target: int) -> bool:
             return False
         raise
     return True
+
+
+def find_mode(path: Path) -> int:
+    """Return a file's `st_mode`, or 0 if there is none. Raises OSError if that is unknown, as on a failing disk.
+
+    From Python 3.14 on, `Path.exists` and its relatives take such a file for a missing one.
+    """
+    try:
+        return path.stat().st_mode
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return 0
+        raise
+
+
+def exists(path: Path) -> bool:
+    """Return whether a file exists. Raises OSError, as `find_mode` does."""
+    return bool(find_mode(path))

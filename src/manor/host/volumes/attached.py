@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.host.kernel.files import exists
 from manor.host.volumes.presence import OwnVolumes
 from manor.model.volumes.node_copies import shared_name
 from manor.model.volumes.replication import StorageReport, volume_of
@@ -74,7 +75,7 @@ def replicated_path(key: str, own: OwnVolumes) -> Path | None:
     if own.replicated[key] != own.node:
         raise NotAttached(f"{key} is replicated, and is in use on {own.replicated[key]}")
     path = attached_path(key)
-    if not path.parent.exists():
+    if not exists(path.parent):
         remedy = "see `manor storage status`, and `manor storage abandon --help` if its image is damaged"
         raise NotAttached(f"{key} is replicated, and is not attached now; {remedy}")
     return path

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.host.kernel.files import locked_directory, sync_directory, write_whole
+from manor.host.kernel.files import exists, locked_directory, sync_directory, write_whole
 from manor.host.volumes.presence import OwnVolumes
 from manor.model.volumes.unsaved import KilledServer
 
@@ -69,7 +69,7 @@ def write_fence(directory: Path, key: str, generation: int, own: OwnVolumes, hol
 def withdraw_fence(directory: Path, key: str, own: OwnVolumes, holder: str) -> bool:
     """Take back one command's fence, and return whether the volume may be used now. Raises OSError."""
     path = directory / key
-    if not path.exists():
+    if not exists(path):
         return True
     with locked_directory(directory):
         holders = _holders(path, key, own)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from manor.host.kernel.files import locked_directory, sync_directory
+from manor.host.kernel.files import exists, locked_directory, sync_directory
 from manor.host.lithos_files.container import DataVolume
 from manor.host.lithos_files.field_types import InstanceName
 from manor.host.lithos_files.output import log_of
@@ -32,14 +32,14 @@ def adopt_volumes(instance: Instance, logs: Path) -> None:
 
 def _adopt(place: HostPath, name: InstanceName, mount_point: str, logs: Path) -> None:
     base, named = Path(place.base), Path(place.path)
-    if name.is_command or named.exists() or not (base / ".anonymous").exists():
+    if name.is_command or exists(named) or not exists(base / ".anonymous"):
         return
     other = re.sub(r"-[ab]\Z", lambda found: "-b" if found[0] == "-a" else "-a", name.process)
     replaced, same = (InstanceName.parse(f"{name.sandbox}/{process}.{name.index}") for process in (other, name.process))
     with locked_directory(base / ".anonymous"):
         paths = (base / anonymous_path(owner, mount_point) for owner in (replaced, same))
         copies = [path for path in paths if path.is_dir() and not path.is_symlink()]
-        if not copies or named.exists():
+        if not copies or exists(named):
             return
         copy = copies[0]
         if len(copies) == 2:  # a log ends when its entry stops, so a release that was rolled back is never the later
@@ -71,7 +71,7 @@ def _followed(planned: PlannedVolume) -> PlannedVolume:
     link = Path(planned.host.path)
     if not link.is_symlink():
         return planned
-    if not link.exists():  # the named volume was moved or removed
+    if not exists(link):  # the named volume was moved or removed
         link.unlink()
         return planned
     return replace(planned, host=HostPath(base=planned.host.base, beneath=link.readlink().name))

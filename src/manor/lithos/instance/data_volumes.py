@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.host.kernel.file_systems import sync_file_system
-from manor.host.kernel.files import closing_fd, locked_directory, remove_tree, sync_directory
+from manor.host.kernel.files import closing_fd, exists, locked_directory, remove_tree, sync_directory
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.host.lithos_files.container import DataVolume
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
@@ -98,15 +98,15 @@ def ensure_volume(place: HostPath, seed: int | None, first_id: int, *, must_exis
     with locked_directory(scratch):
         if must_exist:
             volume.stat()
-        is_new = not (must_exist or volume.exists())
+        is_new = not (must_exist or exists(volume))
         # An empty seed leaves an existing volume alone: a running container may have changed its owner.
         needs_seed = seed is not None and (is_new or (_is_empty(volume) and not _is_empty(seed)))
-        if seed is not None and needs_seed and not complete.exists():
+        if seed is not None and needs_seed and not exists(complete):
             remove_tree(partial)
             _copy_tree(seed, partial, first_id)
             (sync_directory if _is_empty(partial) else sync_file_system)(partial)
             partial.rename(complete)
-        if complete.exists():
+        if exists(complete):
             _move_into(complete, volume, is_new=is_new)
         elif is_new:
             volume.mkdir()

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.host.kernel.files import sync_directory
+from manor.host.kernel.files import exists, sync_directory
 from manor.host.lithos_files.field_types import InstanceName
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.state import RecordStore
@@ -47,7 +47,7 @@ class KeptLayers:
         if not instance.container.writable_root_on_disk or volumes_dir is None:
             return None
         file = Path(volumes_dir, _LAYERS_DIR, instance.entry.layer_pool, f"{name.process}.{name.index}")
-        if file.exists():
+        if exists(file):
             return file
         if not instance.entry.keep_layers:
             return None

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.host.kernel import mounts, namespaces
-from manor.host.kernel.files import closing_fd, remove_tree, sync_directory
+from manor.host.kernel.files import closing_fd, exists, remove_tree, sync_directory
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
@@ -111,7 +111,7 @@ def _mount_disk(instance: Instance, file: Path) -> bool:
     """Mount the layer's filesystem. False if a new layer has to be in memory; an empty file then stands for it."""
     os.mkdir(_DISK)
     size = instance.disk_layer_size
-    if file.exists() and file.stat().st_size:
+    if exists(file) and file.stat().st_size:
         try:
             mount_stored_layer(Path(_DISK), file, size)
         except BlockingIOError as error:

@@ -25,7 +25,7 @@ from pathlib import Path, PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
-from manor.host.kernel.files import closing_fd, locked_directory, sync_directory, write_whole
+from manor.host.kernel.files import closing_fd, exists, locked_directory, sync_directory, write_whole
 from manor.host.kernel.live_tree import opened_file, opened_path
 from manor.host.kernel.rooted_paths import open_inside
 from manor.host.lithos_files.container import DataVolume
@@ -128,7 +128,7 @@ class _ShippedVolume:
 
     def is_named(self) -> bool:
         """Return whether it has become a named volume. If that is taken away, no new copy may stand in for it."""
-        self.was_named = self.was_named or self.named.exists()
+        self.was_named = self.was_named or exists(self.named)
         return self.was_named
 
     @property
@@ -144,7 +144,7 @@ class _ShippedVolume:
             record = msgspec.convert(json.loads((self.state / "record.json").read_bytes()), _Record)
         except (FileNotFoundError, ValueError, msgspec.ValidationError):
             record = _Record()
-        if not (self.is_named() or self.unwritten.exists()):
+        if not (self.is_named() or exists(self.unwritten)):
             self.unwritten.mkdir()
             self.unwritten.chmod(0o755)
             record.inode = 0
@@ -249,7 +249,7 @@ class _ShippedVolume:
         return replace(
             self.report(update, now),
             missed=_first_paths(missed),
-            replaced_dir=str(replaced_dir) if replaced_dir.exists() else None,
+            replaced_dir=str(replaced_dir) if exists(replaced_dir) else None,
             left=_first_paths(newly_left),
             left_count=len(newly_left),
         )
@@ -270,7 +270,7 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
     `named` is the volume's path once it is written to. Raises OSError.
     """
     volume = _ShippedVolume(named.parent / ".shipped" / named.name)
-    if not volume.directory.exists():
+    if not exists(volume.directory):
         return None
     volume.state.mkdir(parents=True, exist_ok=True)
     with locked_directory(volume.state):
@@ -301,7 +301,7 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
 def without_shipped_changes(named: Path, top: int, paths: Iterable[str]) -> Iterator[str]:
     """Yield those of a volume's changed files that a release has not installed or removed. Raises OSError."""
     volume = _ShippedVolume(named.parent / ".shipped" / named.name, was_named=True)
-    shipped = volume.read().shipped if volume.state.exists() else {}
+    shipped = volume.read().shipped if exists(volume.state) else {}
     set_aside = list(volume.state.glob("replaced/*"))
     for path in paths:
         if path in shipped:
@@ -441,7 +441,7 @@ def check_shipped_volumes(watched: Path) -> None:
             continue
         except OSError as error:
             log.error("cannot check the shipped files in %s: %s", os.path.realpath(link), error)
-            if not link.exists():
+            if not exists(link):
                 link.unlink(missing_ok=True)
 
 

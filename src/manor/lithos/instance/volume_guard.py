@@ -6,6 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from manor.host.kernel.files import exists
 from manor.host.lithos_files.container import DataVolume
 from manor.host.volumes.attached import NotAttached, replicated_path
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
@@ -56,7 +57,7 @@ def _require(planned: PlannedVolume, instance: Instance, host: Host) -> PlannedV
 
 
 def _require_copy(path: Path, key: str, own: OwnVolumes) -> None:
-    if path.exists():
+    if exists(path):
         require_current(path, own.oldest_copies.get(key, 0))
     elif key in own.existing:
         raise StartRefused(f"volume `{path.name}` is missing from {path.parent}; mount its disk, or restore a backup")

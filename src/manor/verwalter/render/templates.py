@@ -6,12 +6,14 @@ Lookups in the schedule are recorded, so that a role is rendered again only when
 from __future__ import annotations
 
 import base64
+import errno
 import hashlib
 import json
 import os
 import re
 import shlex
 import signal
+import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -214,12 +216,15 @@ def template_files(directory: Path, root: Path) -> list[str]:
         folders[:] = [name for name in folders if _counts(name)]
         for path in [Path(folder), *(Path(folder, name) for name in names if _counts(name))]:
             try:
-                target = path.resolve()
-            except (OSError, RuntimeError) as error:
-                raise BadTemplate(f"{path}: a link to itself; put a file there") from error
+                target, mode = Path(os.path.realpath(path, strict=True)), path.stat().st_mode
+            except FileNotFoundError:
+                target, mode = Path(os.path.realpath(path)), 0
+            except OSError as error:
+                cause = "a link to itself" if error.errno == errno.ELOOP else error.strerror
+                raise BadTemplate(f"{path}: {cause}; put a file there") from error
             if not target.is_relative_to(inside):
                 raise BadTemplate(f"{path}: a link that leads out of the templates, to {target}; put a copy here")
-            if path.is_file():
+            if stat.S_ISREG(mode):
                 found.append(path)
         if len(found) > FILES_MAX:
             raise BadTemplate(f"{directory}: more than {FILES_MAX} files; split it into several")

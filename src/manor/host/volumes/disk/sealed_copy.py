@@ -12,7 +12,7 @@ from pathlib import Path
 
 from manor.config.errors import ManorError
 from manor.host.kernel.file_systems import exchange
-from manor.host.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
+from manor.host.kernel.files import exists, locked_directory, remove_tree, sync_directory, write_whole
 from manor.host.volumes.disk.volume import Volume
 from manor.host.volumes.presence import Label, write_label
 
@@ -43,7 +43,7 @@ class SealedCopy:
         with locked_directory(self._staging):
             self.volume.require_staged(transfer)
             remove_tree(self._path)
-            if self.volume.path.exists():
+            if exists(self.volume.path):
                 self._rehearse()
             (self._staging / "complete").unlink()
             (self._staging / "data").rename(self._path)
@@ -91,10 +91,10 @@ class SealedCopy:
             self._keep_previous()
 
     def _keep_previous(self) -> Path | None:
-        if not self._path.exists():
+        if not exists(self._path):
             return None
         return self.volume.set_aside(self._path)
 
 
 def _inode(path: Path) -> int | None:
-    return path.stat().st_ino if path.exists() else None
+    return path.stat().st_ino if exists(path) else None

@@ -27,7 +27,7 @@ from typing import IO, Final
 from manor.config.errors import ManorError
 from manor.config.program_errors import first_errors
 from manor.host.kernel.file_systems import exchange, sync_file_system
-from manor.host.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
+from manor.host.kernel.files import exists, locked_directory, remove_tree, sync_directory, write_whole
 from manor.host.kernel.locks import Holder, find_holder, named_lock
 from manor.host.kernel.mounts import read_mounts
 from manor.host.volumes.disk.volumes_dir import VOLUMES_DIR_MODE, make_volumes_dir
@@ -65,7 +65,7 @@ class Volume:
         return self.path.parent / kind / self.path.name
 
     def state(self) -> str:
-        return "present" if self.path.exists() else "moved" if self.hidden(".moved").exists() else "absent"
+        return "present" if exists(self.path) else "moved" if exists(self.hidden(".moved")) else "absent"
 
     def size(self) -> int:
         """Return the bytes on disk. Files that vanish meanwhile are no error."""
@@ -78,7 +78,7 @@ class Volume:
         """Return the bytes that new content may take. It replaces what an earlier attempt has staged."""
         staging = self.hidden(".incoming")
         usage = shutil.disk_usage(staging.parent)
-        staged = Volume(staging).size() if staging.exists() else 0
+        staged = Volume(staging).size() if exists(staging) else 0
         return available_bytes(usage.free + staged, usage.total)
 
     @contextlib.contextmanager
@@ -168,7 +168,7 @@ class Volume:
 
     def staged_surprise(self) -> str:
         """Describe staged content that has nothing in common with the volume, as an archive of the wrong directory."""
-        present = sorted(os.listdir(self.path)) if self.path.exists() else []
+        present = sorted(os.listdir(self.path)) if exists(self.path) else []
         staged = sorted(os.listdir(self.hidden(".incoming") / "data"))
         if not present or not set(present).isdisjoint(staged):
             return ""
@@ -192,7 +192,7 @@ class Volume:
     def copy_to(self, directory: Path, *, final: bool) -> None:
         """Copy the volume to a directory on this node, in place: there may be no space for a file's second copy."""
         options = ["--delete-before", "--no-whole-file", *(["--checksum"] if final else [])]
-        if directory.exists() and not _has_hard_links(directory):
+        if exists(directory) and not _has_hard_links(directory):
             options.append("--inplace")
         _run(*_RSYNC, *options, f"{self.path}/", f"{directory}/", tolerated=() if final else _RSYNC_FILES_CHANGED)
 
@@ -207,7 +207,7 @@ class Volume:
         with self.staging(id) as data:
             remove_tree(data)
             data.mkdir(mode=0o755)
-            if self.path.exists():  # for an archive without an entry for its top directory
+            if exists(self.path):  # for an archive without an entry for its top directory
                 present = self.path.stat()
                 os.chown(data, present.st_uid, present.st_gid)
                 data.chmod(present.st_mode & 0o7777)
@@ -238,7 +238,7 @@ class Volume:
 
     def require_staged(self, id: str) -> None:
         complete = self.hidden(".incoming") / "complete"
-        if not complete.exists() or complete.read_text() != id:
+        if not exists(complete) or complete.read_text() != id:
             raise ManorError(f"the transfer to {complete.parent} is incomplete, or another command has overwritten it")
 
     def activate(self, id: str) -> Path | None:
@@ -248,10 +248,10 @@ class Volume:
             self.require_staged(id)
             self.require_unused()
             staged = staging / "data"
-            if self.path.exists():  # first, because no journal would find the previous content after a power loss
+            if exists(self.path):  # first, because no journal would find the previous content after a power loss
                 staged = self.set_aside(staged)
             self.swap_in(staged)
-        return staged if staged.exists() else None
+        return staged if exists(staged) else None
 
     def swap_in(self, staged: Path) -> None:
         """Make a flushed directory the volume, atomically. The previous content, if any, takes its place.
@@ -261,7 +261,7 @@ class Volume:
         self.require_unused()
         make_volumes_dir(self.path.parent)
         remove_label(self.path)
-        if self.path.exists():
+        if exists(self.path):
             exchange(staged, self.path)
         else:
             staged.rename(self.path)
@@ -279,7 +279,7 @@ class Volume:
         state = self.hidden(".shipped")
         state.mkdir(exist_ok=True)
         with locked_directory(state):
-            if not self.path.exists():
+            if not exists(self.path):
                 remove_label(self.path)
                 (state / "data").mkdir(exist_ok=True)
                 (state / "data").rename(self.path)
@@ -304,7 +304,7 @@ class Volume:
         unfinished = [parent / kind / name for kind in _UNFINISHED]
         with self.locked(wait=wait, purpose="the removal"):
             for path in (*kept, *unfinished, parent / ".shipped" / name / "replaced"):
-                if path.exists():
+                if exists(path):
                     Volume(path).require_unused()
                     self._delete(path)
 
@@ -317,7 +317,7 @@ class Volume:
     def _delete(self, path: Path) -> None:
         """Rename first: half a tree must never pass for a volume."""
         remove_tree(trash := self.hidden(".trash"))
-        if path.exists():
+        if exists(path):
             remove_tree(path.rename(trash))
 
 
