@@ -34,5 +34,6 @@ def check(case):
                 assert sum(map(len, values.values())) <= CHARACTERS_MAX
                 assert all(re.fullmatch(r"[^=\s\0]+", name) for name in values)
             lines = 1 + content.count("\n") + content.count("\r")
-            for problem in (*diagnostics.errors, *diagnostics.warnings):
-                assert 1 <= problem.at.line <= lines and "\n" not in problem.text
+            reported = [(problem.at, problem.text) for problem in diagnostics.errors]
+            reported += [(finding.at, finding.message) for finding in (*diagnostics.hazards, *diagnostics.warnings)]
+            assert all(1 <= at.line <= lines and "\n" not in message for at, message in reported)

@@ -12,13 +12,19 @@ from manor.model import reports, responses, role_state, schedule_parts
 PURE_LIBRARIES = {
     *("__future__", "collections", "contextlib", "copy", "dataclasses", "datetime", "enum", "fnmatch", "fractions"),
     *("functools", "hashlib", "ipaddress", "itertools", "json", "math", "msgspec", "operator", "posixpath", "re"),
-    *("shlex", "statistics", "string", "typing", "zlib", "graphlib", "croniter"),
+    *("shlex", "statistics", "string", "typing", "zlib", "graphlib", "croniter", "humanize.naturaldelta"),
     "random.Random",  # with a seed
     "zoneinfo",  # its database counts as a constant
 }
 # The parts of other packages that have only types and rules.
 PURE_MODULES = (
-    *("manor.model", "manor.config.ports", "manor.config.findings.warning_line", "pathlib.PurePosixPath"),
+    *(
+        "manor.model",
+        "manor.config.ports",
+        "manor.config.display.format_size",
+        "manor.config.findings.warning_line",
+        "pathlib.PurePosixPath",
+    ),
     *("manor.config.dialect", "manor.config.errors", "manor.config.units", "manor.config.loader.load"),
 )
 EFFECTS = {"open", "print", "input", "datetime.now", "datetime.utcnow", "date.today"}

@@ -41,7 +41,7 @@ def encode_points(times: Times, values: Floats) -> bytes:
         pairs = zip(encode_numbers(times / 1000), encode_numbers(values), strict=True)
         return b"[%b]" % b",".join(b'[%b,"%b"]' % pair for pair in pairs)
     bits = values.view(np.uint64)
-    if values.item(0).is_integer() and bits.item(largest := bits.argmax()) < _PLAIN_MAX_BITS:
+    if values.item(0).is_integer() and bits.item(largest := np.argmax(bits)) < _PLAIN_MAX_BITS:
         integers = values.astype(np.int64)
         if integers.astype(np.float64).tobytes() == values.tobytes():
             return _integer_points(times, integers, len(str(integers.item(largest))))

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from yaml import YAMLError
 
+from manor.config.dialect import DEPTH_MAX
 from manor.config.errors import Position, shortened
 from manor.config.files import decode_text
 
@@ -14,7 +15,9 @@ from manor.config.files import decode_text
 _EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")
 
 # fragment of libyaml's message -> our message
+TOO_DEEP: Final = f"nested deeper than {DEPTH_MAX} levels; write it flatter"
 _ADVICE: Final = (
+    ("exceeded maximum nesting depth", TOO_DEEP),
     ("mapping values are not allowed", "a `:` is not allowed here; check the indentation, or put the text in quotes"),
     ("expected alphabetic or numeric character", "`*` and `&` begin an alias or an anchor; put other text in quotes"),
     ("found unexpected ':'", "a `:` needs a space after it; or put the text in quotes"),

@@ -31,7 +31,7 @@ from manor.config.errors import Position
 from manor.config.invisible_characters import INVISIBLE, MISPLACED, describe, with_ordinary_spaces
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence
 from manor.config.problem_log import NodeBudget, ParseAborted, Report
-from manor.config.syntax_errors import Lines, decoded, syntax_problem, without_surrogate_escapes
+from manor.config.syntax_errors import TOO_DEEP, Lines, decoded, syntax_problem, without_surrogate_escapes
 
 # The number is limited, because libyaml compares each directive with all earlier ones.
 TAG_DIRECTIVES_MAX: Final = 100
@@ -226,7 +226,7 @@ class _Composer:
         return self._directive_sequence(node) if directive else node
 
     def _too_deep(self, at: Position) -> ParseAborted:
-        return self._report.stop(at, f"nested deeper than {DEPTH_MAX} levels; write it flatter", code="TooLarge")
+        return self._report.stop(at, TOO_DEEP, code="TooLarge")
 
     # mappings
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import io
 import socket
@@ -36,7 +37,9 @@ class SharedSocket:
     def makefile(self, _mode: str) -> io.BufferedReader:
         """Send the requests, if this is the first response, and return the reader."""
         if self._reader is None:
-            self._socket.sendall(b"".join(self._unsent))
+            # The first read reports a lost connection. From here, Python would also print a traceback of its own.
+            with contextlib.suppress(ConnectionError):
+                self._socket.sendall(b"".join(self._unsent))
             self._reader = _SharedReader(self._socket.makefile("rb", buffering=0))
         return self._reader
 

@@ -19,7 +19,6 @@ from manor.host.kernel.startup import importing
 from manor.vagga.build_stamp import is_probably_current
 
 SHARED_MODULES: Final = (
-    "calendar",
     "secrets",
     "socket",
     "manor.config.loader",

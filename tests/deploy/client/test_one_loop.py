@@ -7,7 +7,7 @@ import manor
 
 PACKAGES = ("cli", "deploy/client", "deploy/deployment", "deploy/provision", "data/volume_operations", "image_delivery")
 OTHER_PROGRAMS = {"demo", "verwalter_ctl"}
-SLEEPS = re.compile(r"\bsleep\(|import .*\bsleep\b")
+SLEEPS = re.compile(r"\bsleep\(|import .*\b(sleep|polls)\b")
 
 # By file name.
 MAY_SLEEP = {

@@ -4,6 +4,7 @@ Commands query n1 first, n2 is the leader, and the project `shop` runs on n3. On
 """
 
 import contextlib
+import functools
 import http.client
 import io
 import json
@@ -397,6 +398,9 @@ class _Socket(contextlib.AbstractContextManager):
         self._sent += data
 
     def makefile(self, _mode, **_):
+        return io.BufferedReader(_LateReader(self._respond))
+
+    def _respond(self):
         responses, requests = b"", io.BytesIO(self._sent)
         while line := requests.readline():
             method, path, *_ = line.decode().split()
@@ -412,3 +416,16 @@ class _Socket(contextlib.AbstractContextManager):
             if ending:
                 break
         return io.BytesIO(responses)
+
+
+class _LateReader(io.RawIOBase):
+    """Fails only when it is read, as a socket's file does."""
+
+    def __init__(self, respond):
+        self._responses = functools.cache(respond)
+
+    def readable(self):
+        return True
+
+    def readinto(self, buffer):
+        return self._responses().readinto(buffer)

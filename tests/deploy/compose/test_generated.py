@@ -88,7 +88,8 @@ def test_canary_steps_keep_their_place_in_the_update(tmp_path, extension, place)
     assert document["update_watch"] == {"action": "auto"}
 
 
-def test_a_route_keeps_a_stated_default(tmp_path):
-    route = "{domain: a.example, redirect: b.example, redirect-status: 308}"
+@pytest.mark.parametrize(("stated", "stored"), [(308, None), (301, 301)])
+def test_a_route_is_the_same_on_every_version_of_python(tmp_path, stated, stored):
+    route = f"{{domain: a.example, redirect: b.example, redirect-status: {stated}}}"
     compiled = Compiled(tmp_path, f"services: {{app: {{image: x, x-manor: {{routes: [{route}]}}}}}}")
-    assert compiled.role["daemons"]["app"]["routes"][0]["redirect-status"] == 308
+    assert compiled.role["daemons"]["app"]["routes"][0].get("redirect-status") == stored

@@ -119,7 +119,7 @@ def test_a_schedule_that_is_nested_too_deeply_fails_only_its_round(tmp_path):
     node, errors = leader().node, []
     scheduler = Nesting({2: lambda: errors.append(node.errors.document()["scheduler"])})
     asyncio.run(run_rounds(rounds_of(node, scheduler, tmp_path), scheduler, 3))
-    assert "recursion" in errors[0]
+    assert "while serializing an object" in errors[0]
     assert node.transport.owned.data["run"] >= 2
 
 

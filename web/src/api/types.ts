@@ -515,6 +515,7 @@ export type LayerUsage = {
   bytes: number
   disk: string
   is_in_memory?: boolean
+  is_unwritten?: boolean
 }
 
 export type Leader = {

@@ -62,7 +62,7 @@ class Notification:
         return [self._encode(alert, time.time() + 4 * ALERTMANAGER_RESEND_S) for alert in self.alerts]
 
     def for_webhook(self) -> dict[str, Any]:
-        alerts = [
+        alerts: list[dict[str, Any]] = [
             self._encode(alert, None)
             | {"status": alert.state, "fingerprint": hashlib.sha256(repr(alert.labels).encode()).hexdigest()[:16]}
             for alert in self.alerts

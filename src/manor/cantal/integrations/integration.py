@@ -80,7 +80,7 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
             import aiohttp
 
             password = _secret(self.basic_auth.password_file)
-            return {"Authorization": aiohttp.BasicAuth(self.basic_auth.username, password, "utf-8").encode()}
+            return {"Authorization": aiohttp.encode_basic_auth(self.basic_auth.username, password)}
         if self.bearer_token_file is not None:
             return {"Authorization": f"Bearer {_secret(self.bearer_token_file)}"}
         return {}

@@ -74,7 +74,7 @@ def _average(values: Floats, present: Mask, starts: Places, ends: Places, count:
     known, count = np.where(present, values, 0.0), np.maximum(count, 1)
     found = total(known, starts, ends) / count
     if np.isinf(found).any() and not np.isinf(known).any():  # the sum is too large for a float, the average is not
-        most = count.max()
+        most = np.max(count)
         found = total(known / most, starts, ends) * (most / count)
     return found
 

@@ -131,7 +131,7 @@ def total(values: Floats, starts: Places, ends: Places) -> Floats:
 def _compensated(values: Floats, rows: Places, starts: Places, ends: Places) -> Floats:
     """Neumaier's summation, all stretches side by side."""
     result, rest = np.zeros(len(rows)), np.zeros(len(rows))
-    for at in range(int((ends - starts).max())):
+    for at in range(int(np.max(ends - starts))):
         place = starts + at
         inside = place < ends
         value = np.where(inside, values[rows, np.where(inside, place, 0)], 0.0)

@@ -23,7 +23,7 @@ def _calendar(part: Callable[[Any], Any]) -> Transform:
     def of(seconds: Floats) -> Floats:
         sane = np.isfinite(seconds) & (np.abs(seconds) < 1e14)
         moments = np.trunc(np.where(sane, seconds, 0.0)).astype("datetime64[s]")
-        return np.where(sane, part(moments).astype(np.float64), np.nan)
+        return np.asarray(np.where(sane, part(moments), np.nan), np.float64)
 
     return of
 
@@ -220,7 +220,8 @@ def histogram_fraction(low: Floats, high: Floats, uppers: Floats, counts: Floats
     every = counts[-1]
     share = (_upto(high, uppers, counts) - _upto(low, uppers, counts)) / every
     share = np.where(low >= high, 0.0, share)
-    return np.where((every == 0) | np.isnan(every) | np.isnan(low) | np.isnan(high), np.nan, share)
+    is_unknown = (every == 0) | np.isnan(every) | np.isnan(low) | np.isnan(high)
+    return np.asarray(np.where(is_unknown, np.nan, share), np.float64)
 
 
 def _upto(value: Floats, uppers: Floats, counts: Floats) -> Floats:

@@ -140,7 +140,7 @@ class Windows:
 
     def gathered(self) -> Iterator[Gathered]:
         """All windows, some steps at a time."""
-        width = int((self.hi - self.lo).max(initial=0))
+        width = int(np.max(self.hi - self.lo, initial=0))
         at_once = max(1, GATHERED_VALUES_MAX // max(1, width * len(self.values)))
         for first in range(0, len(self.lo), at_once):
             steps = slice(first, first + at_once)
@@ -236,7 +236,7 @@ def _average(windows: Windows) -> Result:
     values, count = windows.with_absent(0.0), np.maximum(windows.count, 1)
     found = total(values, windows.lo, windows.hi) / count
     if np.isinf(found).any() and np.isinf(values).sum() == 0:  # the sum is too large for a float, the average is not
-        most = max(1, int(count.max(initial=1)))
+        most = max(1, int(np.max(count, initial=1)))
         found = total(values / most, windows.lo, windows.hi) * (most / count)
     return windows.result(found)
 

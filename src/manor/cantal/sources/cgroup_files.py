@@ -61,7 +61,7 @@ def single(file: str, metric: Metric, period: int = 1, *, unlimited: float = 0.0
         number = float("inf") if word == b"max" else float(word)
         return Reading((), np.array([unlimited if number >= 2**60 or number < 0 else number / metric.over]))
 
-    source = FileSource((file,), parse, lambda _shape: [metric.series()], period, sparse=np.isnan(unlimited))
+    source = FileSource((file,), parse, lambda _shape: [metric.series()], period, sparse=bool(np.isnan(unlimited)))
     return lambda _container, _device: source
 
 

@@ -103,7 +103,7 @@ class OpenChunk:
     def _columns(self, ids: Ids) -> Ids:
         if not len(ids):
             return ids
-        highest = int(ids.max())
+        highest = int(np.max(ids))
         if highest >= len(self._column_of):
             grown = np.full(max(highest + 1, 2 * len(self._column_of)), -1, np.int32)
             grown[: len(self._column_of)] = self._column_of

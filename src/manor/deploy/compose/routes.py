@@ -15,7 +15,7 @@ from manor.config.loader import load
 from manor.deploy.compose.parser.model import Data
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.yaml_output import dump
-from manor.model.ingress.route_options import DeclaredRoute
+from manor.model.ingress.route_options import DeclaredRoute, RouteOptions
 
 PASSWORD_BYTES_MAX: Final = 256
 _LOOKS_HASHED: Final = re.compile(r"\$(apr1|1|2[aby]|5|6)\$.+\$|\{SHA\}")
@@ -53,6 +53,9 @@ def _redirects_to_itself(route: DeclaredRoute) -> bool:
 def as_written(route: DeclaredRoute) -> Data:
     """Return the route as an entry of a native role."""
     entry: Data = msgspec.json.decode(msgspec.json.encode(route))
+    # Whether msgspec omits this default depends on the version of Python, and a release must not.
+    if route.redirect_status == RouteOptions().redirect_status:
+        entry.pop("redirect-status", None)
     return entry | ({"timeout": f"{route.timeout:g}s"} if route.timeout else {})
 
 

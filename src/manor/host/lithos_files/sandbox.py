@@ -107,7 +107,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("capabilities",), "capabilities are a list of names or `all`"
             return
         for index, name in enumerate(names):
-            if _capability(name) not in CAPABILITIES:
+            if _capability(str(name)) not in CAPABILITIES:
                 yield ("capabilities", index), f"unknown capability `{name}`; see capabilities(7)"
 
     def for_role(self, role: str) -> Self:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -48,7 +48,7 @@ def merge_maps(cluster: ServiceMap, temporary: ServiceMap) -> ServiceMap:
         nodes |= {
             name: msgspec.structs.replace(nodes[name], subnet=node.subnet) for name, node in temporary.nodes.items()
         }
-    merged = {
+    merged: dict[str, Any] = {
         "node": cluster.node or temporary.node,
         "nodes": nodes,
         "services": temporary.services | cluster.services,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from functools import cached_property, lru_cache
 from typing import Final, Protocol
 
@@ -65,7 +65,7 @@ class Rule(Struct, frozen=True):
         return self.anchored and depth < len(self.parts) and plain >= depth and self.may_match_below(directory)
 
 
-class FileFilter(Protocol):
+class FileFilter(Hashable, Protocol):
     """Decides which paths below a directory are selected, and which directories are searched."""
 
     def takes(self, path: str, *, is_directory: bool) -> bool: ...

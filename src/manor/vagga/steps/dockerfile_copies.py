@@ -129,7 +129,8 @@ class FinalCopies:
         kind, fields = file.kind, self._fields[file.path]
         if kind == stat.S_IFLNK:
             return PlannedEntry(kind, 0o777, owner, fields[2], file)
-        is_executable, content, *kept = (True, "", *fields[1:]) if kind == stat.S_IFDIR else fields[1:]
+        details: Sequence[Any] = (True, "", *fields[1:]) if kind == stat.S_IFDIR else fields[1:]
+        is_executable, content, *kept = details
         if copy.chmod:
             return PlannedEntry(kind, int(copy.chmod, 8), owner, content, file)
         return PlannedEntry(kind, kept[0] if kept else normal_mode(is_executable=is_executable), owner, content, file)

@@ -108,7 +108,7 @@ class Compilation(ComposeSource, frozen=True):
 
     @property
     def role(self) -> ProjectRole:
-        return ProjectRole(**self.native.role | {"release": str(self.generated / "release.yaml")})
+        return replace(ProjectRole(**self.native.role), release=str(self.generated / "release.yaml"))
 
     @property
     def restricted_to(self) -> str | None:
