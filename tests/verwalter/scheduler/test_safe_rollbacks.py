@@ -277,9 +277,7 @@ def test_a_restart_waits_for_a_running_update_but_not_for_a_kept_one():
     shop = kept_release(MIGRATED)
     assert "wait until it ends" in str(answer_to(shop.play, role="shop", action="restart"))
     shop.run(130)
-    assert "`manor stop shop/web` and `manor start shop/web`" in str(
-        answer_to(shop.play, role="shop", action="restart")
-    )
+    assert "and `manor start -p shop web`" in str(answer_to(shop.play, role="shop", action="restart"))
 
 
 def test_the_command_fails_once_a_kept_release_is_past_its_deadline():

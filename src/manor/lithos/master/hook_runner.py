@@ -49,7 +49,7 @@ def _start_once(request: RunHook, path: Path) -> None:
         with start_logged_hook(request.hook, path.parent, request.record.init_pid, keeps_home=keeps_home) as connection:
             connection.setblocking(True)
             descriptors = [(os.POSIX_SPAWN_DUP2, connection.fileno(), 0), (os.POSIX_SPAWN_DUP2, status.fileno(), 1)]
-            os.posix_spawnp("cat", ["cat"], {}, file_actions=descriptors, setsigmask=(), setsid=True)
+            os.posix_spawnp("cat", ["cat"], {}, file_actions=descriptors, setsigmask=(), setpgroup=0)
 
 
 def _read_finished(path: Path) -> bytes | None:

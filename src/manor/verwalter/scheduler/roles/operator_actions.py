@@ -244,10 +244,11 @@ def _refusal_during(role: RoleRound, update: Update) -> ActionRefused:
     """Return the refusal of an action that needs an update of its own. One that is kept may never end by itself."""
     if update.fault is None or not is_replaceable(update):
         return ActionRefused("an update is running; wait until it ends")
-    service = f"{role.name}/{update.fault.subject or 'SERVICE'}"
+    project, service = role.name, update.fault.subject or "SERVICE"
     return ActionRefused(
-        f"the update to {role.incoming_version} has failed and is kept; deploy a fix, run `manor rollback -p "
-        f"{role.name}`, or try again with `manor stop {service}` and `manor start {service}`"
+        f"the update to {role.incoming_version} has failed and is kept; deploy a fix, "
+        f"run `manor rollback -p {project}`, or try again with `manor stop -p {project} {service}` "
+        f"and `manor start -p {project} {service}`"
     )
 
 
