@@ -77,6 +77,8 @@ _RELOAD_WITHIN_S: Final = 5.0
 # A process cannot drop metric series, so it is replaced when it has this many old version labels.
 RETIRED_VERSIONS_MAX: Final = 30
 _SETTLED_S: Final = 90.0
+# nginx needs tables of 400 kB and more only while it reads a `map`. glibc would leave them on the master's heap.
+_MALLOC: Final = {"MALLOC_MMAP_THRESHOLD_": "393216", "MALLOC_TRIM_THRESHOLD_": "786432"}
 _MAKE_PLACEHOLDER: Final = "from manor.verwalter.certificates import pem; print(pem.self_signed_placeholder())"
 
 
@@ -359,7 +361,7 @@ class Nginx:
             return
         for leftover in [self._directory / "nginx.pid", *self._directory.glob(f"{SOCKET_PREFIX}*")]:
             leftover.unlink(missing_ok=True)
-        self._master = pidfds.open_pidfd(os.posix_spawn(NGINX, self._command("nginx.conf"), {}))
+        self._master = pidfds.open_pidfd(os.posix_spawn(NGINX, self._command("nginx.conf"), _MALLOC))
         # SIGHUP would kill nginx until it has written its pid file.
         while not self.has_exited and self._read_pid() is None:
             time.sleep(0.01)

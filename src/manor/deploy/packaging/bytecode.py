@@ -1,6 +1,8 @@
 """Compile the package's Python files, without the docstrings that every daemon would hold in memory.
 
 `python -OO` would also drop assertions, and the docstrings of classes, which the OpenAPI document quotes.
+`-X no_debug_ranges` also leaves out the columns of tracebacks.
+
 Only the target's version of Python can do it. If the building computer lacks that, the node runs
 `python -m manor.deploy.packaging.bytecode DIRECTORY`. Without a directory, it compiles what it gets on standard input.
 """

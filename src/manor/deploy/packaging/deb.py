@@ -57,7 +57,7 @@ with importing():
 sys.exit({function}())
 """
 MODES: Final = {"etc/sudoers.d/manor": 0o440}
-LAYER_FORMAT: Final = 2  # part of the cache key: raise it when the dependency layer is laid out differently
+LAYER_FORMAT: Final = 3  # part of the cache key: raise it when the dependency layer is laid out differently
 UNUSED_LAYER_KEPT_S: Final = 30 * 86_400
 
 PLATFORM: Final = "manylinux_2_36"  # the glibc of Debian 12, the oldest supported system
@@ -238,7 +238,7 @@ def _with_bytecode(files: dict[str, File], target: Target, mtime: int) -> dict[s
         return files
     modules = {name: file.content for name, file in files.items() if bytecode.is_module(name)}
     # With -B, that Python leaves no bytecode of its own in this installation.
-    command = [python, "-BP", "-m", bytecode.__name__]
+    command = [python, "-BP", "-Xno_debug_ranges", "-m", bytecode.__name__]
     environment = os.environ | {"PYTHONPATH": str(PACKAGE.parent)}
     done = subprocess.run(command, input=pickle.dumps((modules, mtime)), capture_output=True, env=environment)
     if done.returncode != 0:
