@@ -71,6 +71,9 @@ def test_a_kept_plan_holds_until_something_it_stands_on_changes(steady: Tiny) ->
     settle(project)
     modules = imported(project, "show")
     assert "manor.vagga.warm_start.plan_cache" in modules
+    if "manor.host.kernel.polyfills" in modules:
+        # This Python has no pidfds of its own, so they cost it ctypes.
+        modules -= {"manor.host.kernel.polyfills", "manor.host.kernel.syscalls", "ctypes", "typing"}
     ours = {name for name in modules if name.startswith("manor")}
     assert ours == {
         "manor", "manor.host", "manor.host.container", "manor.host.container.launch",
