@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from manor.host.kernel import namespaces
 from manor.host.kernel.files import remove_tree
 from manor.vagga.image_store.store import locked
+from tests.libraries import place_of_library
 
 T = TypeVar("T")
 
@@ -220,7 +221,7 @@ def copy_programs(into: Path, programs: Sequence[str] = BUSY_PROGRAMS) -> None:
         place.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(program.resolve(), place)
     for library in sorted({lib for program in found for lib in _libraries(program)}):
-        place = into / library.lstrip("/")
+        place = into / place_of_library(library)
         place.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(Path(library).resolve(), place)
 

@@ -9,6 +9,7 @@ import sys
 import tarfile
 from pathlib import Path
 
+from tests.libraries import place_of_library
 from tests.lithos.stand_ins.images import cached_directory, unpacked_packages
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
@@ -41,7 +42,7 @@ def files_layer(tree, *patterns, into=""):
         search = ":".join(map(str, [*tree.glob("lib/*-linux-gnu"), *tree.glob("usr/lib/*-linux-gnu")]))
         listed = subprocess.run(["ldd", *programs], env=os.environ | {"LD_LIBRARY_PATH": search}, capture_output=True)
         for library in re.findall(r"(/\S+) \(0x", listed.stdout.decode()):
-            files[os.path.normpath(library).removeprefix(str(tree)).lstrip("/")] = Path(library)
+            files[place_of_library(os.path.normpath(library).removeprefix(str(tree).rstrip("/")))] = Path(library)
 
     buffer, added = io.BytesIO(), set()
 

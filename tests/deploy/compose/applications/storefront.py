@@ -17,7 +17,7 @@ from tests.lithos.stand_ins.images import cached_directory
 UPDATES = 10
 _MIGRATING_VERSION = 3
 _MIGRATION = "alter table photos add column caption text;\n"
-_BASE_IMAGE = "node:24-slim"
+_BASE_IMAGE = "node:26-slim"
 _ACTIONS_KEY = base64.b64encode(bytes(32)).decode()
 _BUILD = "build: { context: ., secrets: [actions_key] }"
 _NOT_IN_THE_IMAGE = frozenset({"README.md", "compose.yaml", ".gitignore"})
