@@ -262,7 +262,7 @@ def recover(operator):
     assert re.search("votes needed +2 of 3", operator.follow("No leader")[0])
     operator.follow("Recovering a lost majority", answer="y")
     operator.wait_for_nodes(node4="alive")
-    operator.follow("Restoring a volume")
+    operator.follow("Restoring a volume", answer="y")
     assert operator.database("cat /data/row") == "january\n"
     operator.database("echo july > /data/row")
 

@@ -129,7 +129,8 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
 
         # Deploy, then restore: the backup of the new, empty volume does not count. This clone lacks ./site.
         shutil.rmtree(project / "site")
-        manor("deploy")
+        assert "already runs as `staging`" in manor("deploy", status=1)
+        manor("deploy", "--yes")
         manor("backup", "now", "shop")
         assert f"on {new}'s own disk" in manor("volumes")  # this node is also the repository's server
         assert "replaces: the live copy" in manor("backup", "restore", "shop/data", "--dry-run")
