@@ -121,6 +121,13 @@ def test_a_drain_does_not_stop_a_worker_that_has_nowhere_to_go(tmp_path):
     assert shop._web() == before
 
 
+def test_a_drain_awaits_no_successor_of_what_its_deadline_has_evicted(tmp_path):
+    shop = Shop(tmp_path, "deploy: {placement: {constraints: [node.hostname == n2]}}", listens=False)
+    assert answer_to(shop.play, role="_cluster", action="drain_node", node="n2", deadline="0s")["ok"]
+    shop.run(30)
+    assert (shop._web(), shop.state.drained_from) == ({}, {})
+
+
 def test_workers_spread_again_without_an_extra_instance(tmp_path):
     shop = Shop(tmp_path, "scale: 6", listens=False)
     shop.observe("drain")

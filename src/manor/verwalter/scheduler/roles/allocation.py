@@ -363,7 +363,9 @@ def _record_departures(role: RoleRound, key: str, before: Mapping[str, Counts]) 
     for host in {host for counts in before.values() for host in counts}:
         if _count_on(places, host) < _count_on(before, host) and pacing.stops_first(role, key):
             hosts.add(host)
-    hosts = {host for host in hosts if host in role.nodes and role.nodes[host].mode == "drain"}
+    # After its deadline, a drain also evicts what no other node can take, such as a service whose volume stays.
+    draining = (role.nodes[host] for host in hosts if host in role.nodes)
+    hosts = {node.host for node in draining if node.mode == "drain" and not node.leaves_at_once}
     if hosts and sum(role.ready(key, slot, role.placed(key, slot)) for slot in state.slots) >= role.total(key):
         hosts = set()
     departures = {**state.drained_from, key: sorted(hosts)}
