@@ -15,7 +15,7 @@ import { describeProject, listProjects } from "./project.ts"
 import { pastLog, projectSeries } from "./traffic.ts"
 import { HOSTILE, PROJECT, SERVICES, World, idOf } from "./world.ts"
 
-const BUILT = join(import.meta.dirname, "../../src/manor/pages")
+const BUILT = join(import.meta.dirname, "../../src/manor/http/pages")
 const TYPES: Record<string, string> = {
   ".html": "text/html",
   ".js": "text/javascript",

@@ -28,8 +28,8 @@ from tests.waiting import NODE_ERRORS, wait_until
 SERVICE = """
 import sys
 from pathlib import Path
-from manor.data.backup.continuous import base, increments, service, span_summary, streamer
-from tests.data.backup.places import node_at
+from {backup}.continuous import base, increments, service, span_summary, streamer
+from {tests}.places import node_at
 service.TICK_S = 0.2
 service.FIRST_INCREMENT_AFTER_S = 0
 base._RETRY_AFTER_S = streamer._RETRY_AFTER_S = span_summary._RETRY_AFTER_S = 1
@@ -67,9 +67,12 @@ class Streamed(Database):
         request.addfinalizer(self.kill_service)
 
     def start_service(self, patch="", release=None):
-        python = sys.executable if release is None else releases.check_out(release) / ".venv/bin/python"
-        words = [python, "-c", SERVICE, self.node.master.parent, patch]
-        self.service = subprocess.Popen(words, cwd=ROOT)
+        python, checkout = sys.executable, ROOT
+        program = SERVICE.format(backup="manor.data.backup", tests="tests.data.backup")
+        if release is not None:
+            checkout = releases.check_out(release)
+            python, program = checkout / ".venv/bin/python", SERVICE.format(backup="manor.backup", tests="tests.backup")
+        self.service = subprocess.Popen([python, "-c", program, self.node.master.parent, patch], cwd=checkout)
 
     def kill_service(self):
         if self.service is not None:
