@@ -38,7 +38,9 @@ def _choose_valid(volume: VolumeBackups, at: int | None) -> Choice:
     preferred = avoid_rejected(
         chosen, volume.offer_point(published.point, chosen.cluster), published.point, published.cluster
     )
-    return Choice(preferred.snapshot, [*newest.warnings, *preferred.warnings], newest.hazards)
+    # An operator who has gone back to another cluster's backup has settled the doubts about this cluster's.
+    is_settled = preferred.snapshot is not None and preferred.snapshot.cluster != newest.snapshot.cluster
+    return Choice(preferred.snapshot, [*newest.warnings, *preferred.warnings], [] if is_settled else newest.hazards)
 
 
 def point_in_force(points: Iterable[PublishedPoint], cluster: str, snapshot: BackupSnapshot) -> PublishedPoint | None:
