@@ -23,7 +23,7 @@ def test_the_documentation_builds_and_all_its_references_lead_somewhere(tmp_path
     command = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "docs", str(tmp_path)]
     outcome = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert outcome.returncode == 0, outcome.stderr
-    assert (tmp_path / "tutorial.html").is_file()
+    assert (tmp_path / "tools/tutorial.html").is_file()
 
 
 def test_the_tutorials_secrets_are_for_the_machines_of_the_cluster(tmp_path: Path) -> None:

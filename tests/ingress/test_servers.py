@@ -42,7 +42,7 @@ const server = require("http").createServer(async (request, response) => {
   if (request.url === "/refuse") return response.writeHead(413).end("no");
   let body = "got ";
   for await (const part of request) body += part;
-  response.end(body, () => setTimeout(() => server.closeIdleConnections(), 5));
+  response.end(body, () => setTimeout(() => request.socket.destroy(), 5));
 });
 server.listen(8000, "127.0.0.2");
 """,
