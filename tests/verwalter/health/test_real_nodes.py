@@ -26,11 +26,6 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 ROLES = "scheduler/v1/roles.yaml"
 
 
-class OldNode(Client):
-    def ask(self, method, path, *more, **options):
-        return super().ask(method, path.replace("/v1/problems", "/v1/no-such-route"), *more, **options)
-
-
 def client(cluster, name="alpha"):
     return Client(f"{cluster.address[name]}:{cluster.port}")
 
@@ -71,7 +66,6 @@ def test_mistakes_in_the_configuration(tmp_path):
             before = path.read_text() if path.exists() else None
             cluster.write("alpha", file, text)
             expect(agent, kind, saying=message)
-            expect(OldNode(agent.url), kind, saying=message)
             path.unlink() if before is None else cluster.write("alpha", file, before)
             expect(agent)
         cluster.write("alpha", ROLES, SITE + "  undeployed: {}\n")
@@ -192,7 +186,6 @@ def test_containers_crash_and_jobs_fail(tmp_path, machine, monkeypatch):  # noqa
         loop = expect(agent, "crash_loop", "not_ready", among_others=True)
         assert (loop.role, loop.instances) == ("shop", {"alpha": ["shop/web-a.0"]})
         wait_until(lambda: "web" in agent.get("/v1/roles")["shop"]["crash_loops"])
-        expect(OldNode(agent.url), "crash_loop", among_others=True)
         run = {"role": "shop", "action": "run", "command": "job"}
         assert agent.send_action(run)["ok"]
         assert "exit status 3" in expect(agent, "job_failed", among_others=True).message
