@@ -23,7 +23,7 @@ def _calendar(part: Callable[[Any], Any]) -> Transform:
     def of(seconds: Floats) -> Floats:
         sane = np.isfinite(seconds) & (np.abs(seconds) < 1e14)
         moments = np.trunc(np.where(sane, seconds, 0.0)).astype("datetime64[s]")
-        return np.asarray(np.where(sane, part(moments), np.nan), np.float64)
+        return np.asarray(np.where(sane, part(moments).astype(np.float64), np.nan), np.float64)
 
     return of
 
@@ -36,7 +36,7 @@ def _since(unit: str, whole: str) -> Callable[[Any], Any]:
 
 def _days_in_month(moment: Any) -> Any:
     month = moment.astype("datetime64[M]")
-    return (month + 1).astype("datetime64[D]") - month.astype("datetime64[D]")
+    return (month + np.timedelta64(1, "M")).astype("datetime64[D]") - month.astype("datetime64[D]")
 
 
 def _round(values: Floats, to: Floats | float = 1.0) -> Floats:
