@@ -39,7 +39,7 @@ def _choose_valid(volume: VolumeBackups, at: int | None) -> Choice:
         chosen, volume.offer_point(published.point, chosen.cluster), published.point, published.cluster
     )
     # An operator who has gone back to another cluster's backup has settled the doubts about this cluster's.
-    is_settled = preferred.snapshot is not None and preferred.snapshot.cluster != newest.snapshot.cluster
+    is_settled = preferred.snapshot is not None and preferred.snapshot.cluster != chosen.cluster
     return Choice(preferred.snapshot, [*newest.warnings, *preferred.warnings], [] if is_settled else newest.hazards)
 
 
