@@ -81,7 +81,7 @@ def digest_stored_images(running: ReleaseSpec, root: Path, generated: Path) -> d
         for images in (find_store(root) / ".roots", generated / "on-node"):
             if (images / image / "files").is_file():
                 known[image] = _join_digests(_digest_own_files(images / image / "root"))
-    write_whole(file, msgspec.json.encode(known), mode=0o600)
+                write_whole(file, msgspec.json.encode(known), mode=0o600)
     return known
 
 
