@@ -14,8 +14,8 @@ from manor.config.files import decode_text
 # YAML treats these as line breaks, but some editors do not.
 _EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")
 
-# fragment of libyaml's message -> our message
 TOO_DEEP: Final = f"nested deeper than {DEPTH_MAX} levels; write it flatter"
+# Each pair is a fragment of libyaml's message, and our message for it.
 _ADVICE: Final = (
     ("exceeded maximum nesting depth", TOO_DEEP),
     ("mapping values are not allowed", "a `:` is not allowed here; check the indentation, or put the text in quotes"),
