@@ -17,8 +17,11 @@ from manor.deploy.client.options import URL, read_token
 from manor.deploy.client.push import Options, push
 from manor.deploy.deployment.execute.upload import COMMIT_WITHIN_S, open_upload_channel
 from manor.deploy.deployment.file_times import image_times
+from manor.deploy.deployment.findings import Review
+from manor.deploy.deployment.options import ChangeOptions
 from manor.deploy.provision.clusters import NoCluster
 from manor.http.client import Client
+from manor.image_delivery.private_files import check_private_files
 from manor.image_delivery.rsync import RsyncTransport
 from manor.image_delivery.source import find_source, shared_layers
 
@@ -30,7 +33,11 @@ def _run(context: Context) -> int:
     agent, transport = _way(context.options)
     Connection(agent).check_protocol()
     options = _options(context.options, transport)
-    for layer, root in shared_layers(find_source(options.image).root).items():
+    source = find_source(options.image)
+    review = Review.of(ChangeOptions.of(context.options), context.display.say)
+    review.report(check_private_files(source.root, str(options.image)))
+    review.confirm()
+    for layer, root in shared_layers(source.root).items():
         name = posixpath.join(posixpath.dirname(options.name or ""), layer)
         below = replace(options, image=root, name=name, metadata=None, times=image_times(root, {}))
         if status := push(below, agent, context.display):
@@ -62,6 +69,7 @@ def _arguments(parser: Parser) -> None:
     add("--rsh", metavar="COMMAND", default="ssh", help="with --url: rsync's remote shell (default: %(default)s)")
     add("--direct", action="store_true", help="upload to every node, instead of letting nodes copy from each other")
     add("--limit", metavar="RATE", type=_checked(parse_size), help="bandwidth limit in bytes per second, such as 10Mi")
+    add("-y", "--yes", action="store_true", help="accept that a native image's private files become readable")
     add("--dry-run", action="store_true", help="only show what would be delivered where")
 
 

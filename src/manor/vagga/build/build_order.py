@@ -155,7 +155,7 @@ def build(
 
 
 def _warn_of_deployment(images: Images, image: Image) -> None:
-    for text in run_in_user_namespace(images.maps(image.name), lambda _: list(find_warnings(images.store, image))):
+    for text in run_in_user_namespace(images.maps(image.name), lambda _: list(find_warnings(image))):
         warn(f"{image.name}: {text}")
 
 

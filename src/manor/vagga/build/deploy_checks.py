@@ -1,7 +1,7 @@
 """Warn about problems that lithos would have with a deployment image (a container named `deploy` or `deploy-*`).
 
-Container configs are validated by lithos' own reader. The other checks: /work is empty, mount points exist, and no
-private file would become world-readable in delivery.
+Container configs are validated by lithos' own reader. The other checks: /work is empty, mount points exist, no
+file is world-writable, and bytecode stays valid after delivery.
 """
 
 from __future__ import annotations
@@ -13,8 +13,7 @@ from typing import Final
 
 from manor.host.kernel import rooted_paths
 from manor.vagga.image_store.file_index import Entry, read_entries
-from manor.vagga.image_store.layers import get_layer
-from manor.vagga.image_store.store import Image, Store
+from manor.vagga.image_store.store import Image
 from manor.vagga.steps.image_config import IMAGE_CONFIG
 
 # One warning names at most this many files.
@@ -31,7 +30,7 @@ def is_deployment(name: str) -> bool:
     return name == "deploy" or name.startswith("deploy-")
 
 
-def find_warnings(store: Store, image: Image) -> Iterator[str]:
+def find_warnings(image: Image) -> Iterator[str]:
     """Yield one line for each problem."""
     root = image.root
     configs = sorted((root / "config").glob("*.yaml"))
@@ -47,8 +46,7 @@ def find_warnings(store: Store, image: Image) -> Iterator[str]:
         return
     if any((root / "work").iterdir()):
         yield "there is something below /work, which is the project here and nothing in production; copy it elsewhere"
-    base = get_layer(store, image.meta().layers[0])
-    yield from _file_warnings(root, read_entries(image.directory / "files"), base.entries() if base else {})
+    yield from _file_warnings(root, read_entries(image.directory / "files"))
 
 
 def _config_warnings(root: Path, config: str) -> Iterator[str]:
@@ -82,12 +80,10 @@ def _is(root: Path, path: str, kind: Callable[[int], bool]) -> bool:
         return False
 
 
-def _file_warnings(root: Path, entries: dict[str, Entry], base: dict[str, Entry]) -> Iterator[str]:
+def _file_warnings(root: Path, entries: dict[str, Entry]) -> Iterator[str]:
     files = {p: entry for p, entry in entries.items() if entry.kind == "f" and not p.startswith(OPEN_DIRECTORIES)}
     if writable := [path for path, entry in files.items() if entry.mode & 0o002]:
         yield f"world-writable files: {_named(writable)}; remove the permission"
-    if unreadable := [path for path, e in files.items() if not e.mode & 0o004 and e.size and path not in base]:
-        yield f"files that others may not read: {_named(unreadable)}; delivery makes them readable, so keep secrets out"
     own = [path for path in files if path.endswith(".pyc") and not path.startswith(SYSTEM_PYTHON)]
     if by_time := [path for path in own if _checked_by_time(root / path)]:
         yield f"byte code that is checked by time stamp and so not used after delivery: {_named(by_time)}"

@@ -32,6 +32,7 @@ from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.queries import fetch_role, fetch_roles
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.session import Session
+from manor.image_delivery.private_files import check_private_files
 from manor.image_delivery.releases import read_release
 from manor.model.release import ReleaseSpec
 
@@ -78,7 +79,11 @@ class NativeRoles(Struct, frozen=True):
 
     def build(self, session: Session, compiled: _Drafts, review: Review, workspace: ExitStack) -> list[BuiltRelease]:
         build_role_images(self.options, self.directory, self.roles, session.display)
-        return [finish_native(release_of(self.directory, name, role)) for name, role in self.roles.items()]
+        releases = [finish_native(release_of(self.directory, name, role)) for name, role in self.roles.items()]
+        roots = {name: built.source_of(image).root for built in releases for name, image in built.images().items()}
+        for name, root in roots.items():
+            review.report(check_private_files(root, name))
+        return releases
 
 
 def read_draft(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
