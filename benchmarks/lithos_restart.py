@@ -2,7 +2,7 @@
 
 Each supervisor runs the same sleeper, which reports its start through a pipe. It is killed only after any restart
 backoff has passed. lithos creates a new container, or with `restart-process-only` forks in the existing one. A Compose
-service's container also has its own ids and a kept writable layer.
+service's container also has its own ids, set-id programs and a kept writable layer.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def under_lithos(directory: Path, *, like_compose: bool = False) -> Iterator[lis
             f"executable: /bin/sh\narguments: [-c, {json.dumps(sleeper.script)}]\n"
             f"restart-timeout: {LIVED_S - 0.1}\nvolumes: {{/data: !Persistent {{path: /data}}}}\n"
             f"restart-process-only: {json.dumps(name == 'same')}\n"
-        ) + "writable-root: true\nwritable-root-on-disk: true\n" * like_compose
+        ) + "writable-root: true\nwritable-root-on-disk: true\nset-id: true\n" * like_compose
     status = directory / "run/status.json"
 
     def instance_pid(name: str, before: int) -> int | None:
@@ -160,6 +160,7 @@ def master(
             "allow-users": ["1-100"],
             "default-user": 1,
             "own-ids": own_ids,
+            "allow-set-id": own_ids,
             "volumes-dir": str(directory / "volumes"),
             "output-count": output_count,
             "allow-groups": ["0-100"],

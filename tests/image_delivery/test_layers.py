@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.image_delivery.layers import LAYER_FILE, LAYERS_MAX, LayerFile, read_layer_file
+from manor.image_delivery.layers import LAYER_FILE, LAYERS_MAX, LayerFile, find_named, read_layer_file
 from manor.image_delivery.receiver import Place
 from manor.model.delivery_errors import ImageMalformed
 from manor.verwalter.images.store import ImageStore
@@ -46,3 +46,13 @@ def test_a_node_that_was_down_fetches_an_image_and_then_its_layers(tmp_path):
         (tmp_path / name).mkdir()
     (tmp_path / "web" / LAYER_FILE).write_bytes(bytes(LayerFile(("lowest", "code"))))
     assert store.missing() == [("shop", "code")]
+
+
+def test_names_are_found_in_every_layer_and_through_the_images_own_symlinks(tmp_path):
+    for file in ("base/usr/bin/mariadbd", "base/usr/bin/ls", "top/usr/bin/postgres", "top/opt/postgres"):
+        (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / file).touch()
+    (tmp_path / "base/bin").symlink_to("/usr/bin")
+    (tmp_path / "top" / LAYER_FILE).write_bytes(bytes(LayerFile(("base",))))
+    found = find_named(tmp_path / "top", ["/missing", "/opt/postgres", "/bin"], {"mariadbd", "postgres", "sh"})
+    assert found == {"/bin/mariadbd", "/bin/postgres"}

@@ -16,11 +16,12 @@ it has all layers, so the scheduler knows nothing of them.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import posixpath
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from pathlib import Path
 from typing import Final
 
@@ -98,8 +99,24 @@ def locate(image: Path, path: str, *, lower: list[Path] | None = None) -> tuple[
     lower = lower or lower_layers(image)
     if not lower:
         return image, path
-    layers, found = _resolve([image, *lower], path)
+    layers, found = _resolve(_read_layers([image, *lower]), path)
     return layers[0][0], f"/{found}"
+
+
+def find_named(image: Path, directories: Iterable[str], names: Set[str]) -> set[str]:
+    """Return the paths in these directories of a delivered image that have one of the names in any layer.
+
+    A higher layer may have deleted such a path. One listing is far cheaper than a `locate` of each.
+    """
+    found = set()
+    with contextlib.suppress(OSError):
+        root = _read_layers([image, *lower_layers(image)])
+        for directory in directories:
+            with contextlib.suppress(OSError):
+                layers, inside = _resolve(root, directory)
+                for layer, _ in layers:
+                    found |= {f"{directory}/{name}" for name in os.listdir(f"{layer}/{inside}") if name in names}
+    return found
 
 
 def list_files(image: Path, directory: str) -> Iterator[tuple[str, Path]]:
@@ -107,7 +124,7 @@ def list_files(image: Path, directory: str) -> Iterator[tuple[str, Path]]:
 
     Symlinks lead to the directory, but none in it is followed. Raises OSError.
     """
-    layers, top = _resolve([image, *lower_layers(image)], directory)
+    layers, top = _resolve(_read_layers([image, *lower_layers(image)]), directory)
     waiting = [(layers, "")]
     while waiting:
         layers, relative = waiting.pop()
@@ -124,12 +141,17 @@ def list_files(image: Path, directory: str) -> Iterator[tuple[str, Path]]:
                 yield relative + name, found[0][0] / inside
 
 
-def _resolve(layers: Sequence[Path], path: str) -> tuple[list[tuple[Path, LayerFile]], str]:
-    """Return the layers that make up a path, topmost first, and the relative path without symlinks."""
+def _read_layers(layers: Sequence[Path]) -> list[tuple[Path, LayerFile]]:
     try:
-        stacks = [[(layer, read_layer_file(layer)) for layer in layers]]  # one for `/` and each of `names`
+        return [(layer, read_layer_file(layer)) for layer in layers]
     except ImageMalformed as error:
         raise OSError(errno.EINVAL, str(error)) from error
+
+
+def _resolve(layers: list[tuple[Path, LayerFile]], path: str) -> tuple[list[tuple[Path, LayerFile]], str]:
+    """Return the layers that make up a path, topmost first, and the relative path without symlinks."""
+    # There is one stack for `/`, and one for each of `names`.
+    stacks = [layers]
     names, remaining, links = list[str](), path.split("/")[::-1], 0
     while remaining:
         name = remaining.pop()

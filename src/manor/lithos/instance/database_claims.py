@@ -30,7 +30,7 @@ from manor.host.kernel.files import closing_fd
 from manor.host.kernel.rooted_paths import open_inside
 from manor.host.lithos_files.container import DataVolume, Volume
 from manor.host.volumes.disk.unopened import is_unopened, mark_opened
-from manor.image_delivery.layers import locate
+from manor.image_delivery.layers import find_named, locate
 from manor.lithos.errors import StartRefused
 from manor.lithos.validation.results import Instance, PlannedVolume
 
@@ -89,7 +89,8 @@ def find_claims(
         base, mounted = _source(planned)
         with contextlib.suppress(OSError):
             for server, below, _ in survey(base, others, beneath=mounted, is_quick=True):
-                claims.append(_claim(server, planned, below, programs=_programs_in_image(server, image, command)))
+                programs = _programs_in_image([server], image, command).get(server.name, ())
+                claims.append(_claim(server, planned, below, programs=programs))
     return list(dict.fromkeys(claims))
 
 
@@ -106,10 +107,9 @@ def shared_mounts(claims: Collection[Claim]) -> dict[str, str]:
 
 def describe_writer(instance: Instance, image: Path, command: Command) -> Writer:
     words = (instance.container.executable, *instance.arguments, *command.words[1 + len(instance.arguments) :])
-    programs = {server.name: _programs_in_image(server, image, command) for server in SERVERS}
     return Writer(
         command=hashlib.sha256(ascii(words).encode()).hexdigest(),  # without the secrets that `command` has
-        programs={name: paths for name, paths in programs.items() if paths},
+        programs=_programs_in_image(SERVERS, image, command),
     )
 
 
@@ -184,14 +184,29 @@ def _read_file(volumes: Mapping[str, Volume], image: Path, path: str) -> bytes |
     return None
 
 
-def _programs_in_image(server: Engine, image: Path, command: Command) -> tuple[str, ...]:
-    """Return one path for each file of the image that has a usual name of this server."""
-    paths = [path for program in server.programs for path in command.paths_of(program)]
+def _programs_in_image(servers: Collection[Engine], image: Path, command: Command) -> dict[str, tuple[str, ...]]:
+    """Return one path for each file of the image that has a usual name of a server, by the names of those it has."""
+    usual = {server.name: [path for name in server.programs for path in command.paths_of(name)] for server in servers}
+    parts = [path.rpartition("/") for paths in usual.values() for path in paths]
+    present = find_named(image, {directory for directory, _, _ in parts}, {name for _, _, name in parts})
+    programs = {}
+    for server in servers:
+        paths = [path for path in usual[server.name] if path in present]
+        if files := _distinct_files(image, [*paths, *_versions(server, image)]):
+            programs[server.name] = files
+    return programs
+
+
+def _versions(server: Engine, image: Path) -> Iterator[str]:
+    """Yield where each installed version of a server has its program."""
     if server.versions:
         with contextlib.suppress(OSError):
             layer, inside = locate(image, server.versions)
-            versions = list_entries(layer, inside.lstrip("/"))
-            paths += [f"{server.versions}/{version}/bin/{server.programs[0]}" for version in versions]
+            for version in list_entries(layer, inside.lstrip("/")):
+                yield f"{server.versions}/{version}/bin/{server.programs[0]}"
+
+
+def _distinct_files(image: Path, paths: list[str]) -> tuple[str, ...]:
     by_inode: dict[int, str] = {}
     for path in paths:
         if (inode := _inode_of_file(image, path)) is not None:
