@@ -10,6 +10,8 @@ for name in "memfd_create", "pidfd_open", "P_PIDFD", "MFD_CLOEXEC", "pidfd_send_
 import site; site.main()
 import os, subprocess
 assert not hasattr(os, "pidfd_open")
+import manor, sys
+assert hasattr(os, "pidfd_open") and "ctypes" not in sys.modules
 from manor.host.kernel import pidfds
 memory = os.memfd_create("name")
 print(os.readlink(f"/proc/self/fd/{memory}"), os.get_inheritable(memory))
