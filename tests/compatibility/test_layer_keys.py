@@ -9,7 +9,7 @@ import pytest
 from manor import cli
 from manor.deploy.compose import encryption
 from manor.deploy.deployment.assemble import compose_project
-from manor.deploy.deployment.assemble.layer_keys import _digest_own_files
+from manor.deploy.deployment.assemble.layer_keys import _LayerDigests
 from manor.image_delivery.layers import LAYER_FILE, LayerFile
 from manor.model.release import ReleaseSpec
 from manor.model.rules.releases import declared_role
@@ -92,7 +92,7 @@ def test_a_release_without_digests_hands_its_layers_on(node, monkeypatch, tmp_pa
     """With the same key, a rollback to that release keeps them too."""
     monkeypatch.setattr(encryption, "encrypt_secret", lambda _key, _role, value: digest(value.hex()))
     with monkeypatch.context() as earlier:
-        earlier.setattr(compose_project, "record_container_digests", lambda _project, _root, release, _keys: release)
+        earlier.setattr(compose_project, "record_container_digests", lambda *arguments: arguments[3])
         old = deploy_from_clone(node, monkeypatch, tmp_path / "v1")
     write_files(Path(), change)
 
@@ -140,7 +140,22 @@ def test_an_image_that_is_built_again_is_the_same_unless_more_than_its_times_dif
         }
         write_files(tmp_path, {f"{layer}/files": index for layer, index in layers.items()})
         write_files(tmp_path, {f"{name}/root/{LAYER_FILE}": bytes(LayerFile(tuple(layers))).decode()})
-        return _digest_own_files(tmp_path / name / "root")
+        return _LayerDigests(tmp_path).of_image(tmp_path / name / "root")
 
     assert digest_of("a") == digest_of("b", time=2, mounted="cc")
     assert len({digest_of("a"), digest_of("c", content="ab"), digest_of("d", mode="0755")}) == 3
+
+
+def test_a_layers_index_is_read_once_and_its_digest_is_kept_while_it_is_used(tmp_path):
+    def deploy(layer, index):
+        write_files(tmp_path, {f"{layer}/files": index, f"app/root/{LAYER_FILE}": bytes(LayerFile((layer,))).decode()})
+        layers = _LayerDigests(tmp_path)
+        found = layers.of_image(tmp_path / "app/root")
+        layers.save()
+        return found
+
+    first = deploy("a.1", "f 0644 0:0 2 1 aa - app\n")
+    assert deploy("a.1", "f 0644 0:0 2 1 ab - app\n") == first
+    second = deploy("a.2", "f 0644 0:0 2 1 ab - app\n")
+    assert second != first
+    assert json.loads((tmp_path / "layer-digests.json").read_text()) == {"a.2": second}

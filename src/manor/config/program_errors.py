@@ -9,17 +9,14 @@ from manor.config.errors import visible
 
 _LINE_CHARACTERS_MAX: Final = 300
 # Warnings, hints and closing summaries, which would take the place of the cause.
-_NOT_A_CAUSE: Final = re.compile(
-    r"""
+_NOT_A_CAUSE: Final = r"""(?x)
       (\S+:\ )?(?i:(warning|notice|hint|detail):|\[warn(ing)?\])
     | \t                                                  # libpq's hints
     | \*\*\ |(Shared\ c|C)onnection\ to\ \S+\ closed\.    # ssh
     | rsync\ (error|warning):\ .*\(code\ \d+\)|file\ has\ vanished:
     | tar:\ (Exiting\ with\ failure|Error\ is\ not\ recoverable|Ignoring\ unknown|Removing\ leading)
     | tar:\ .*:\ (socket\ ignored$|(implausibly\ old\ )?time\ stamp\ )
-    """,
-    re.VERBOSE,
-)
+"""
 
 
 def first_errors(output: str | bytes, count: int = 1) -> str:
@@ -45,4 +42,4 @@ def error_lines(output: str | bytes) -> list[str]:
     if isinstance(output, bytes):
         output = output.decode(errors="replace")
     lines = [line for line in output.splitlines() if line.strip()]
-    return [line for line in lines if not _NOT_A_CAUSE.match(line)] or lines
+    return [line for line in lines if not re.match(_NOT_A_CAUSE, line)] or lines

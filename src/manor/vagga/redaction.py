@@ -21,26 +21,19 @@ LINE_BYTES_MAX: Final = 1 << 20
 URL_BYTES_MAX: Final = 8192
 
 # Over HTTP the user name is often the token. Elsewhere (`ssh://git@host`) it is masked only along with a password.
-_USER_INFO: Final = re.compile(
+_USER_INFO: Final = (
     r"(?:(?<=http://)|(?<=https://))[^\s/\"]{1,4096}(?=@)"
     r"|(?<=://)[^\s/:@\"]{0,256}:[^\s/\"]{1,4096}(?=@(?!sha256:))"
     # The last alternative matches a password with an unescaped slash.
     r"|(?<=://)[^\s/:@\"\[]{1,256}:(?![0-9]*/)[^\s@\"]{1,256}(?=@(?!sha256:))"
 )
-_QUERY: Final = re.compile(
-    r"([?&][\w-]{0,30}(?:token|password|secret|signature|credential|key|sig|auth)=)[^\s&'\"`]+", re.IGNORECASE
-)
-_VALUES: Final = tuple(
-    map(
-        re.compile,
-        (r"=\s*(.+)", r":\s*(.+)", r":([^:@/\s]+)@", r":\s*\"([^\"]+)\"", r"(?i)(?:password|bearer)\s+(\S+)"),
-    )
-)
+_QUERY: Final = r"(?i)([?&][\w-]{0,30}(?:token|password|secret|signature|credential|key|sig|auth)=)[^\s&'\"`]+"
+_VALUES: Final = (r"=\s*(.+)", r":\s*(.+)", r":([^:@/\s]+)@", r":\s*\"([^\"]+)\"", r"(?i)(?:password|bearer)\s+(\S+)")
 
 
 def redact_urls(text: str) -> str:
     """Mask credentials in every URL of a text. Call this before truncating the text."""
-    return _QUERY.sub(rf"\1{MASK}", _USER_INFO.sub(MASK, text)) if "://" in text else text
+    return re.sub(_QUERY, rf"\1{MASK}", re.sub(_USER_INFO, MASK, text)) if "://" in text else text
 
 
 def redact_data(value: Any) -> Any:
@@ -93,7 +86,7 @@ class Redactor:
 def _printed_forms(secret: str) -> Iterator[str]:
     """Yield a secret's lines and the values on them, both plain and as shells and HTTP clients encode them."""
     lines = [line.strip() for line in secret.splitlines() if line.strip()]
-    values = [value.strip("\"',") for line in lines for pattern in _VALUES for value in pattern.findall(line)]
+    values = [value.strip("\"',") for line in lines for pattern in _VALUES for value in re.findall(pattern, line)]
     for part in {*lines, *values}:
         if len(part) >= FRAGMENT_LENGTH_MIN or [part] == lines:
             raw = os.fsencode(part)

@@ -20,12 +20,11 @@ _RESTRICTING_LABELS: Final = (
     r"bunkerweb\.\w*(auth|whitelist|blacklist|greylist|mtls)\w*=(?!no$)",
     r"swag_auth=.",
 )
-_RESTRICTING_LABEL: Final = re.compile("|".join(_RESTRICTING_LABELS), re.IGNORECASE)
+_RESTRICTING_LABEL: Final = "(?i)" + "|".join(_RESTRICTING_LABELS)
 # An image's labels are known only after the routes are compiled, so all that can narrow a router count.
-_NARROWING_LABEL: Final = re.compile(
-    r"traefik\.http\.routers\.[^.=]+\.((middlewares|tls\.options|entrypoints)=.|rule=.*(clientip|header|method|query|!))"
-    r"|traefik\.http\.middlewares\.",
-    re.IGNORECASE,
+_NARROWING_LABEL: Final = (
+    r"(?i)traefik\.http\.routers\.[^.=]+\.((middlewares|tls\.options|entrypoints)=.|rule=.*(clientip|header|method|query|!))"
+    r"|traefik\.http\.middlewares\."
 )
 
 
@@ -47,14 +46,14 @@ def find_image_restrictions(service: Data, image_labels: Mapping[str, str | None
     def restricts(name: str, value: str) -> bool:
         if name.lower() == "traefik.enable":
             return has_routers and value.lower() in ("false", "f", "0")
-        return bool(_RESTRICTING_LABEL.match(f"{name}={value}") or _NARROWING_LABEL.match(f"{name}={value}"))
+        return any(re.match(pattern, f"{name}={value}") for pattern in (_RESTRICTING_LABEL, _NARROWING_LABEL))
 
     return [name for name, value in inherited.items() if restricts(name, value)]
 
 
 def _find_restrictions(service: Service) -> Iterator[tuple[KeyPath, str]]:
     for name, (path, value) in all_labels(service.data).items():
-        if _RESTRICTING_LABEL.match(f"{name}={value}"):
+        if re.match(_RESTRICTING_LABEL, f"{name}={value}"):
             yield path, name
     variables = service.spec.variables
     is_behind_nginx_proxy = variables.keys() & {"VIRTUAL_HOST", "VIRTUAL_HOST_MULTIPORTS"}

@@ -7,16 +7,16 @@ import os
 import tempfile
 import threading
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import IO, Final
+
+import msgspec
 
 from manor.host.kernel.locks import WAITING_PREFIX
 
 _READ_EVERY_S: Final = 0.5
 
 
-@dataclass(frozen=True, slots=True)
-class RemoteErrors:
+class RemoteErrors(msgspec.Struct, frozen=True):
     file: IO[bytes]  # to pass as the command's standard error
 
     def read(self) -> bytes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import Annotated, Final
 
 import msgspec
@@ -25,8 +24,7 @@ def is_process_name(name: str) -> bool:
     return is_plain_name(name) and not name.startswith(COMMAND_PREFIX)
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class InstanceName:
+class InstanceName(msgspec.Struct, frozen=True, order=True):
     """The name of an instance, `SANDBOX/PROCESS.INDEX`.
 
     For a command, PROCESS is `cmd.NAME` and INDEX the pid of its lithos_cmd.

@@ -16,10 +16,15 @@ _STORES: Final = (
     "rediss?|valkey|amqps?|rabbitmq|kafka|nats|sqs|mqtts?"
 )
 _WORDS: Final = "db|database|datasource|sql|pg(?:host|database|user|password)|connectionstrings?|broker|queue|bucket"
-_NAME: Final = re.compile(rf"(?:\A|[_.-])(?:{_STORES}|{_WORDS})(?:\Z|[_.-])", re.IGNORECASE)
-_URL: Final = re.compile(rf"jdbc:|(?:{_STORES}|s3)(?:\+\w+)?://", re.IGNORECASE)
+_NAME: Final = rf"(?:\A|[_.-])(?:{_STORES}|{_WORDS})(?:\Z|[_.-])"
+_URL: Final = rf"(?:{_STORES}|s3)(?:\+\w+)?://"
 
 
 def find_data_variable(variables: Mapping[str, str]) -> str | None:
     """Return the name of a variable that suggests one, by that name or by its URL."""
-    return min((name for name, value in variables.items() if _NAME.search(name) or _URL.match(value)), default=None)
+    found = (name for name, value in variables.items() if re.search(_NAME, name.lower()) or _is_store_url(value))
+    return min(found, default=None)
+
+
+def _is_store_url(value: str) -> bool:
+    return value.lower().startswith("jdbc:") or ("://" in value and bool(re.match(_URL, value.lower())))

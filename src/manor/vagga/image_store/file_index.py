@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from manor.vagga.errors import PreparationError
 
-_ESCAPED: Final = re.compile(r"[\s\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+_ESCAPED: Final = r"[\s\\\x00-\x1f\x7f-\x9f\ud800-\udfff]"
 _NOT_NAMES: Final = frozenset({"", ".", ".."})
 _CHECKOUT_TIME: Final = re.compile(r"(?m)^(f \d+ \S+ \d+) \d+000000001 ")
 
@@ -72,7 +72,7 @@ def _escaped(text: str) -> str:
         return r"\055"
     if text.isprintable() and " " not in text and "\\" not in text:  # much quicker than the search
         return text or "-"
-    return _ESCAPED.sub(lambda found: "".join(f"\\{byte:03o}" for byte in os.fsencode(found[0])), text)
+    return re.sub(_ESCAPED, lambda found: "".join(f"\\{byte:03o}" for byte in os.fsencode(found[0])), text)
 
 
 def unescape(field: str) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import msgspec
@@ -30,8 +29,7 @@ Action: TypeAlias = Callable[["BuildRoot"], None]
 Parts: TypeAlias = tuple[list[tuple[CacheInputs, Action]], Action]
 
 
-@dataclass(frozen=True)
-class Divisible:
+class Divisible(msgspec.Struct, frozen=True):
     """A part of a step that has parts of its own. They are looked for only if it is not cached."""
 
     split: Callable[[], Parts]
@@ -43,8 +41,7 @@ class Divisible:
         rest(guest)
 
 
-@dataclass(frozen=True)
-class DirectCopy:
+class DirectCopy(msgspec.Struct, frozen=True):
     """A step that only adds files of the project to its `head`. `plan` gets the root read-only, and `rest` follows."""
 
     plan: Callable[[BuildRoot], CopyPlan]

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, Protocol
+
+import msgspec
 
 NESTING_MAX: Final = 32
 REMEDY_LENGTH_MAX: Final = 1000
@@ -45,8 +46,7 @@ def interpolate(
     return _Substitution(text, variables, on_unset, on_use, advise).between(0, len(text), _depth)
 
 
-@dataclass
-class _Substitution:
+class _Substitution(msgspec.Struct, dict=True):
     """Substitutes the variables in parts of one text, whose braces it pairs only once."""
 
     text: str

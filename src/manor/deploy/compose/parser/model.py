@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from functools import cached_property
 from operator import attrgetter
 from pathlib import Path
@@ -55,14 +54,13 @@ class FileMode(int):
     """Permission bits."""
 
 
-@dataclass
-class Diagnostics:
+class Diagnostics(msgspec.Struct):
     """Errors, hazards and warnings, collected so that one run reports all of them."""
 
     # These dicts serve as ordered sets, because each use of a YAML anchor repeats its mistakes.
-    errors: dict[Problem, None] = field(default_factory=dict)
-    hazards: dict[Finding, None] = field(default_factory=dict)
-    warnings: dict[Finding, None] = field(default_factory=dict)
+    errors: dict[Problem, None] = {}
+    hazards: dict[Finding, None] = {}
+    warnings: dict[Finding, None] = {}
 
     def error(self, at: Position, text: str) -> None:
         self.errors[Problem(at, text)] = None

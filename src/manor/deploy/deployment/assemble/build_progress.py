@@ -6,8 +6,9 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from manor.config.errors import visible
 from manor.image_delivery.progress import Display, QuietDisplay, is_live, show_row
@@ -19,8 +20,7 @@ _LOGGED_EVERY_S: Final = 30
 _OUTPUT_CHARACTERS: Final = 100
 
 
-@dataclass(slots=True)
-class _Step:
+class _Step(msgspec.Struct):
     activity: Activity
     began_at: float
     logged_s: int | None = None

@@ -261,7 +261,7 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     release, findings = finish_release(
         project, compiled.native, release, facts.running, facts.node_architectures, builder.read_files
     )
-    release = record_container_digests(project, compiled.root, release, facts.stored.encryptor)
+    release = record_container_digests(project, compiled.root, compiled.generated, release, facts.stored.encryptor)
     review.report(compose_checks.check_built_mounts(compiled, release))
     review.report(findings)
     review.report(check_image_settings(project, release))

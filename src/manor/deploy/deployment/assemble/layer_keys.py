@@ -12,7 +12,6 @@ import json
 import os
 import re
 from collections.abc import Mapping
-from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -33,15 +32,18 @@ from manor.vagga.image_store.location import find_store
 # These say how the image is obtained, and when or how many containers start.
 _NOT_OF_THE_CONTAINER: Final = ("build", "pull_policy", "scale", "depends_on", "profiles", "develop")
 # The time is the fifth field of a line (see `vagga/image_store/file_index.py`).
-_TIME_IN_INDEX: Final = re.compile(rb"(?m)^(\S+ \S+ \S+ \S+) \S+")
+_TIME_IN_INDEX: Final = rb"(?m)^(\S+ \S+ \S+ \S+) \S+"
 
 
-def record_container_digests(project: Project, root: Path, release: BuiltRelease, encryptor: Encryptor) -> BuiltRelease:
+def record_container_digests(
+    project: Project, root: Path, generated: Path, release: BuiltRelease, encryptor: Encryptor
+) -> BuiltRelease:
     """Add each daemon's `container_digest` and `container_inputs`, each as `IMAGE.KEY.SETTINGS`.
 
     The digest of the settings is keyed, because they contain secrets. `KEY` tells which key that was.
     """
     key = encryptor.fingerprint("container", b"")[:8]
+    layers = _LayerDigests(generated)
 
     def with_digests(service: BuiltService) -> ServiceRecord:
         config = service.config
@@ -54,12 +56,14 @@ def record_container_digests(project: Project, root: Path, release: BuiltRelease
         def digest(image: str) -> str | None:
             return _join_digests(image, key, keyed)
 
-        files, inputs = _digest_own_files(service.root), digest_inputs(release, service.record, base_only=True)
+        files, inputs = layers.of_image(service.root), digest_inputs(release, service.record, base_only=True)
         return replace(service.record, container_digest=digest(files), container_inputs=digest(inputs))
 
     # An orphan keeps its record.
     own = {name: record for name, record in release.spec.daemons.items() if name in project.spec.services}
-    return release.with_daemons({service.name: with_digests(service) for service in release.built(own)})
+    daemons = {service.name: with_digests(service) for service in release.built(own)}
+    layers.save()
+    return release.with_daemons(daemons)
 
 
 def _join_digests(image: str, key: str = "", settings: str = "") -> str | None:
@@ -80,26 +84,41 @@ def digest_stored_images(running: ReleaseSpec, root: Path, generated: Path) -> d
     for image in lacking - known.keys():
         for images in (find_store(root) / ".roots", generated / "on-node"):
             if (images / image / "files").is_file():
-                known[image] = _join_digests(_digest_own_files(images / image / "root"))
+                known[image] = _join_digests(_LayerDigests(generated).of_image(images / image / "root"))
                 write_whole(file, msgspec.json.encode(known), mode=0o600)
     return known
 
 
-def _digest_own_files(root: Path) -> str:
-    """Return a digest of an image without what manor adds, and without times, which differ in each checkout's build."""
-    mounted = mounted_layers(root)
-    own = [layer for name, layer in shared_layers(root).items() if name not in mounted]
-    return " ".join(map(_digest_layer, own)) or base_digest(root)
+class _LayerDigests:
+    """Digests of layers, cached in the `generated` files by the layers' names. Each takes a pass over a long index."""
+
+    def __init__(self, generated: Path) -> None:
+        self._file = generated / "layer-digests.json"
+        self._cached: dict[str, str] = {}
+        self._used: dict[str, str] = {}
+        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+            self._cached = msgspec.json.decode(self._file.read_bytes(), type=dict[str, str])
+
+    def of_image(self, root: Path) -> str:
+        """Return a digest of an image without what manor adds, and without times, which differ in each checkout."""
+        mounted = mounted_layers(root)
+        own = {name: layer for name, layer in shared_layers(root).items() if name not in mounted}
+        for name in own.keys() - self._used.keys():
+            self._used[name] = self._cached.get(name) or _digest_layer(own[name])
+        return " ".join(self._used[name] for name in own) or base_digest(root)
+
+    def save(self) -> None:
+        if self._used != self._cached:
+            write_whole(self._file, msgspec.json.encode(self._used), mode=0o600)
 
 
-@cache
 def _digest_layer(root: Path) -> str:
     try:
         index = (root.parent / "files").read_bytes()
     except FileNotFoundError:
         # Without an index, the layer's name identifies it, although the name also depends on file times.
         return root.parent.name
-    return hashlib.sha256(_TIME_IN_INDEX.sub(rb"\1", index)).hexdigest()
+    return hashlib.sha256(re.sub(_TIME_IN_INDEX, rb"\1", index)).hexdigest()
 
 
 def _own_settings(service: Data, directory: Path, root: Path) -> Data:

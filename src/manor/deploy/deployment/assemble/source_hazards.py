@@ -11,7 +11,7 @@ from manor.model.origin import Origin
 from manor.model.volumes.mounts import name_volumes
 
 Distance = tuple[int, int] | None  # commits that only we have, and that only they have; None if we lack their commit
-_TEMPORARY: Final = re.compile(r"(?<![a-z])te?mp(?![a-z])|(^|/)(dev/fd|proc|var/folders)/", re.IGNORECASE)
+_TEMPORARY: Final = r"(?i)(?<![a-z])te?mp(?![a-z])|(^|/)(dev/fd|proc|var/folders)/"
 
 
 def is_same_project(ours: Origin, theirs: Origin, distance: Distance) -> bool:
@@ -74,7 +74,7 @@ def env_files_changed(name: str, ours: Origin, theirs: Origin) -> str | None:
 
 def _lasting_names(files: Iterable[str]) -> list[str | None]:
     """Return the names, with None for a temporary file, which a pipeline names differently in each run."""
-    return [None if _TEMPORARY.search(file) else file for file in files]
+    return [None if re.search(_TEMPORARY, file) else file for file in files]
 
 
 def project_renamed(name: str, other: str, shared: Collection[str]) -> str:
