@@ -174,3 +174,12 @@ def test_the_setting_has_a_directory_and_a_path():
     for text in ("/app/static", "static:/static", "/app:static", "/app:", "/:/", "/a/..:/a", "/a:/..", "/a:/b\n"):
         with pytest.raises(ValueError, match="write both from `/`"):
             parse_assets(text)
+
+
+def test_a_file_that_the_new_release_refuses_goes_with_the_old_release_and_is_not_fetched_again(site):
+    first, second = site.release("v1", {"a.js": "1", "a.js.map": "1"}), site.release("v2", {"b.js": "2"})
+    site.run(replaced(first), second)
+    site.store.refuse(second, f"{ROUTE}/static/a.js.map")
+    assert "static/a.js.map" in site.kept()
+    assert list(site.run(second)) == ["static/a.js"]
+    assert site.store.find_missing({f"{ROUTE}/static/a.js.map": StoredAsset(time.time(), 1)}) == []

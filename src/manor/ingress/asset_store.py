@@ -50,6 +50,8 @@ class AssetStore:
         self._directory = directory
         self._record = directory.with_name(f".{directory.name}.json")
         self._collections = directory.with_name(f".{directory.name}.running")
+        # These are by collection. They need no file, because each start requests the assets again.
+        self._refused: dict[Path, set[str]] = {}
         self.sources: list[AssetSource] = []
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self.sources = msgspec.json.decode(self._record.read_bytes(), type=_Record).sources
@@ -71,9 +73,13 @@ class AssetStore:
                     os.utime(collection / path)
                     _store(self._directory, path, collection / path)
                 remove_tree(collection)
+                self._refused.pop(collection, None)
         for source in sources:
             for path in _list_files(self._collection_of(source)):
                 self._publish(source, path, is_alone=len(running) == 1)
+        if len(running) == 1:
+            for path in self._refused.get(min(running), ()):
+                self._withdraw(path)
         self._record.parent.mkdir(parents=True, exist_ok=True)
         write_whole(self._record, msgspec.json.encode(_Record(list(sources))), durable=True)
         self.sources = list(sources)
@@ -89,6 +95,12 @@ class AssetStore:
         self._publish(source, path, is_alone=len(self.sources) == 1)
         return size
 
+    def refuse(self, source: AssetSource, path: str) -> None:
+        """Note that a release has a file and does not send it. Once the release runs alone, no kept one is sent."""
+        self._refused.setdefault(self._collection_of(source), set()).add(path)
+        if len(self.sources) == 1:
+            self._withdraw(path)
+
     def _publish(self, source: AssetSource, path: str, *, is_alone: bool) -> None:
         """Serve a running release's file if the release is leaving.
 
@@ -97,8 +109,11 @@ class AssetStore:
         if source.fate != "stays" and source.outlives(path):
             _store(self._directory, path, self._collection_of(source) / path)
         elif source.fate != "stays" or is_alone:
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
-                (self._directory / path).unlink()
+            self._withdraw(path)
+
+    def _withdraw(self, path: str) -> None:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
+            (self._directory / path).unlink()
 
     def _collection_of(self, source: AssetSource) -> Path:
         return self._collections / hashlib.sha256(f"{source.entry} {source.image}".encode()).hexdigest()[:16]
@@ -140,7 +155,8 @@ class AssetStore:
         """Return which of another node's files this one lacks."""
         expired_before = settled_time() - _KEPT_S
         valid = (path for path, asset in offered.items() if assets.is_asset(path, asset.size))
-        current = (path for path in valid if offered[path].used_at >= expired_before)
+        refused = set[str]().union(*self._refused.values())
+        current = (path for path in valid if offered[path].used_at >= expired_before and path not in refused)
         places = [self._directory, *map(self._collection_of, self.sources)]
         return [path for path in current if not any((place / path).is_file() for place in places)]
 

@@ -82,6 +82,19 @@ def test_only_what_the_server_sends_without_a_login_is_kept(node):
     node.play(scenario)
 
 
+def test_a_kept_file_goes_once_the_running_release_has_it_and_does_not_send_it(node):
+    first = node.release("v1", {"one.js": "1", "one.js.map": "1"})
+    second = node.release("v2", {"one.js.map": "1"})
+
+    async def scenario():
+        assert len(await node.follow(replaced(first), second)) == 2
+        node.responses = {"/static/one.js.map": (404, {}, b"no")}
+        await node.follow(second)
+        await node.until(lambda: list(node.kept()) == ["static/one.js"])
+
+    node.play(scenario)
+
+
 def test_nothing_is_requested_from_a_release_that_is_not_ready(node):
     first, second = node.release("v1", {"one.js": "1"}), node.release("v2", {"two.js": "2"})
 

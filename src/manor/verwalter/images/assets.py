@@ -240,11 +240,13 @@ class AssetKeeper:
             async with service.lock:
                 if not service.is_applied or service.store.sources is not sources or source not in sources:
                     return
+                path = f"{route_directory(route, host)}/{paths[0]}"
                 if response.content is not None:
-                    path = f"{route_directory(route, host)}/{paths[0]}"
                     collection.room -= await in_delivery_thread(
                         service.store.collect, source, path, response.content, collection.room
                     )
+                else:
+                    await in_delivery_thread(service.store.refuse, source, path)
                 paths.popleft()
 
     async def _keep_up(self) -> None:
