@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from manor.config.errors import ManorError
+from manor.deploy.compose.encryption import Encryptor
 from manor.deploy.compose.env_entries import format_assignment, join_file, read_values, split_file
 from manor.deploy.compose.parser.dotenv import parse_env
 from manor.deploy.compose.parser.loader import Selection
@@ -111,6 +112,6 @@ def test_the_remedy_for_a_removed_file_says_how_to_go_on(checkout):
         return StoredFiles(checkout, ProjectEnv(entries=list(entries))).load("shop", Selection(), Diagnostics())
 
     running = record_sources(load(*split_file("extra.env", b"EXTRA=1", "env")))
-    (hazard,) = find_lost_variables(running, load())
+    (hazard,) = find_lost_variables(running, load(), (), Encryptor(role="shop"))
     assert hazard.endswith("deploy once with --yes; otherwise see `manor env push extra.env -p shop`")
-    assert find_lost_variables(record_sources(load()), load()) == []
+    assert find_lost_variables(record_sources(load()), load(), (), Encryptor(role="shop")) == []

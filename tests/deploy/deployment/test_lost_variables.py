@@ -75,6 +75,11 @@ def prepare(tmp_path_factory, monkeypatch):
     [
         (DEFAULTED, {".env": LIVE}, {}, "DB from .env"),
         (DEFAULTED, {"shell": LIVE}, {}, "DB from the shell"),
+        (DEFAULTED, {".env": LIVE}, {".env": "DB="}, "DB from .env"),
+        ("command: [serve, $DB]", {".env": LIVE}, {".env": "DB="}, "DB from .env"),
+        ("command: [serve, '${A_SECRET:-dev}']", {".env": "A_SECRET=1"}, {".env": ""}, "A_SECRET from .env"),
+        ("env_file: a.env", {"a.env": f"{LIVE}\nKEY="}, {"a.env": "DB=\nKEY="}, "DB from a.env"),
+        ("env_file: a.env", {"a.env": f"{LIVE}\nDB_PASSWORD=1"}, {"a.env": ""}, "DB_PASSWORD from a.env"),
         (DEFAULTED, {"shell": LIVE}, {".env": "OTHER=1"}, "DB from the shell"),
         (DEFAULTED, {"shell": LIVE}, {"shell": "DB="}, "DB from the shell"),
         (DEFAULTED, {".env": LIVE}, {".env": LIVE, "shell": "DB="}, "DB from .env"),
@@ -121,7 +126,7 @@ def test_builds_and_extended_services_need_their_variables_too(prepare, top):
     ("keys", "before", "after"),
     [
         (DEFAULTED, {".env": LIVE}, {".env": ""}),
-        (DEFAULTED, {".env": LIVE}, {".env": "DB="}),
+        ("env_file: a.env", {"a.env": "DB="}, {"a.env": "DB="}),
         (DEFAULTED, {".env": LIVE}, {"shell": LIVE}),
         (DEFAULTED, {"shell": LIVE}, {".env": LIVE}),
         (DEFAULTED, {".env": "DB=/srv/dev.db"}, {}),

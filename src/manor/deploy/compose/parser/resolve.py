@@ -46,7 +46,7 @@ def resolve_environment(service: Data, scope: Scope) -> None:
     known = {name: value for name, value in own.items() if value is not None} | scope.variables
     from_files: dict[str, str] = {}
     sources: dict[str, Sources] = {}
-    missing = []
+    missing, files = [], []
     for entry in service.pop("env_file", ()):
         path = entry["path"]
         shown = shown_path(entry["path"])
@@ -64,8 +64,12 @@ def resolve_environment(service: Data, scope: Scope) -> None:
         else:
             sources = with_source(sources, Path(path), values, from_files)
             from_files = values
-    sources = {name: files for name, files in sources.items() if name not in own}
-    scope.usage.services.append(ServiceFiles(sources=sources, own=frozenset(own), missing=tuple(missing)))
+            files.append(Path(path))
+    sources = {name: paths for name, paths in sources.items() if name not in own}
+    empty = frozenset(name for name in sources if not from_files[name])
+    scope.usage.services.append(
+        ServiceFiles(sources=sources, own=frozenset(own), missing=tuple(missing), files=tuple(files), empty=empty)
+    )
     if own or from_files:
         service["environment"] = UserMap(from_files | own)
     build = service.get("build")

@@ -32,6 +32,8 @@ class ServiceFiles(msgspec.Struct, frozen=True, kw_only=True):
     sources: Mapping[str, Sources]  # by variable, except those that its `environment` sets
     own: frozenset[str]  # the variables of its `environment`
     missing: tuple[Path, ...]  # files with `required: false`
+    files: tuple[Path, ...]  # those that were read
+    empty: frozenset[str]  # those of `sources` whose value is empty
 
 
 class VariableUsage(msgspec.Struct):

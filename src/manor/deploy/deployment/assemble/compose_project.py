@@ -298,7 +298,7 @@ def with_lost_variables(release: BuiltRelease, project: Project, facts: ClusterF
     if origin is None or origin.variables is None:
         guessed = guess_lost_variables(project, facts.last.encrypted or {}, facts.stored.encryptor)
         return dataclasses.replace(release, hazards=(*lost, *guessed))
-    lost += find_lost_variables(origin.variables, project)
+    lost += find_lost_variables(origin.variables, project, facts.last.encrypted or {}, facts.stored.encryptor)
     has_more_files = len(project.merged_files) > len(origin.merged_files)
     has_new_needs = not lost and (has_more_files or is_outdated(origin.variables, project))
     return dataclasses.replace(release, hazards=tuple(lost), has_new_needs=has_new_needs)

@@ -1,7 +1,8 @@
 """Notice a deployment that lacks variables which the running release took from an env file or the shell. No I/O.
 
 A variable is lost if the project still refers to it, and it falls back to a default, to no value, or to a file that it
-had overridden. One that is removed from a file which is still read is not lost.
+had overridden. So is one that has become empty, as in a copy of `.env.example`. One that is removed from a file which
+is still read is lost only if it is named like a password.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 
 from manor.config.errors import visible
 from manor.deploy.compose.encryption import Encryptor
+from manor.deploy.compose.parser.interpolation import PASSWORD_NAME
 from manor.deploy.compose.parser.model import Located, Project, from_disk
 from manor.deploy.compose.parser.variable_usage import SHELL, Sources
 from manor.model.origin import VariableSource
@@ -48,12 +50,20 @@ def record_sources(project: Project) -> list[VariableSource]:
     return sorted(recorded, key=lambda source: (source.is_service_file, source.file, source.overrides))
 
 
-def find_lost_variables(recorded: Sequence[VariableSource], project: Project) -> list[str]:
-    """Return a hazard for each source of the running release whose variables are lost."""
+def find_lost_variables(
+    recorded: Sequence[VariableSource], project: Project, running: Collection[str], encryptor: Encryptor
+) -> list[str]:
+    """Return a hazard for each source of the running release whose variables are lost.
+
+    `running` has the fingerprints of its encrypted values.
+    """
     lost: dict[str, set[str]] = defaultdict(set)
     for source in recorded:
-        find = _lost_from_service_file if source.is_service_file else _lost_references
-        lost[source.file].update(find(source, project))
+        if source.is_service_file:
+            had_value = {name for name in source.names if encryptor.fingerprint(name, b"\n") not in running}
+            lost[source.file].update(_lost_from_service_file(source, project), had_value & _emptied(source, project))
+        else:
+            lost[source.file].update(_lost_references(source, project))
     return [_describe_loss(file, names, project) for file, names in sorted(lost.items()) if names]
 
 
@@ -107,8 +117,9 @@ def _lost_references(source: VariableSource, project: Project) -> Iterator[str]:
     for reference in references:
         has_value = (reference.name, reference.sources) in with_value
         falls_back = not has_value or _is_overridden(source, reference.sources, project)
-        is_emptied_by_shell = reference.sources[:1] == (SHELL,)  # as CI systems pass a secret that they lack
-        if falls_back and (not is_read or is_emptied_by_shell):
+        # CI systems, too, pass an empty value for a secret that they lack.
+        is_emptied = not has_value and bool(reference.sources)
+        if is_emptied or (falls_back and (not is_read or PASSWORD_NAME.search(reference.name))):
             yield reference.name
 
 
@@ -123,6 +134,15 @@ def _lost_from_service_file(source: VariableSource, project: Project) -> Iterato
                     yield name
 
 
+def _emptied(source: VariableSource, project: Project) -> set[str]:
+    """Return the variables of a service's file that are empty now, and the passwords that it no longer has."""
+    readers = [one for one in project.usage.services if source.file in (_relative(project, file) for file in one.files)]
+    if not readers:
+        return set()
+    removed = set(filter(PASSWORD_NAME.search, source.names)).difference(*({*one.sources, *one.own} for one in readers))
+    return removed.union(*(one.empty for one in readers))
+
+
 def _is_overridden(source: VariableSource, present: Sources, project: Project) -> bool:
     """Return whether a value now comes from a file that the recorded source took precedence over."""
     return bool(present) and _relative(project, present[0]) in source.overrides
@@ -130,7 +150,7 @@ def _is_overridden(source: VariableSource, present: Sources, project: Project) -
 
 def _describe_loss(file: str, names: Collection[str], project: Project) -> str:
     if project.file_source is from_disk:
-        remedy = "provide that file, or set the same values" if file else "set the same values, there or in .env"
+        remedy = "provide that file with its values" if file else "set the same values, there or in .env"
     else:
         words = f"push {shlex.quote(file)}" if file else f"set {min(names)}"
         command = f"manor env {words} -p {project.name}"
