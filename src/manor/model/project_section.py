@@ -31,6 +31,7 @@ class MountRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         absolute: how the Compose file writes it, if that is an absolute path into the project.
         counts: those of a writable directory that is only guessed to be files.
         has_files: it is a read-only directory with more than placeholders in it.
+        attributes: the mode and owner of a data directory that was opened for another user, as `777 0:0`.
     """
 
     path: str
@@ -41,6 +42,7 @@ class MountRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     absolute: str = ""
     counts: FileCounts | None = None
     has_files: bool = False
+    attributes: str = ""
 
 
 class ProjectSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

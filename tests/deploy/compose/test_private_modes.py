@@ -49,6 +49,39 @@ def test_private_entries_of_a_directory(umask, then, closed, access):
     assert closed_entries(checkout(script, f"./site:/www:{access}")) == closed
 
 
+as_root = pytest.mark.skipif(os.getuid() != 0, reason="only root can give a file away")
+
+
+@pytest.mark.parametrize(
+    ("umask", "then", "opened"),
+    [
+        ("022", "chmod 777 site/a; chmod 666 site/a/b", {"a": "777 {own}", "a/b": "666 {own}"}),
+        ("022", "chmod 775 site/a", {}),
+        ("000", "chmod 777 .", {}),
+        pytest.param("022", "chown 33:33 site/a", {"a": "755 33:33"}, marks=as_root),
+        pytest.param("022", "chgrp 33 site/a site/env.js; chmod 775 site/a", {"a": "775 0:33"}, marks=as_root),
+        pytest.param("022", "chown 1000:1000 . site site/*", {}, marks=as_root),
+    ],
+)
+def test_a_writable_entry_that_is_opened_for_another_user_stays_so(umask, then, opened):
+    def attributes(access):
+        compiled = Compiled(Path.cwd(), COMPOSE % f"./site:/www:{access}")
+        return next(step.attributes or {} for step in compiled.containers["shop-web"].setup if isinstance(step, Copy))
+
+    checkout(f"umask {umask}; {SITE}; {then}")
+    assert attributes("rw") == {path: text.format(own=f"{os.getuid()}:{os.getgid()}") for path, text in opened.items()}
+    assert not attributes("ro")
+
+
+def test_the_volume_of_an_opened_data_directory_starts_with_its_mode_whichever_checkout_deploys_next():
+    first = checkout("mkdir -m 777 uploads", "./uploads:/uploads")
+    volume = first.config("web").volumes["/uploads"]
+    assert (volume.attributes, first.native.spec.container_format) == (f"777 {os.getuid()}:{os.getgid()}", 5)
+    Path("uploads").rmdir()
+    known = {"mounts": first.native.spec.mounts, "volumes": [volume.name]}
+    assert Compiled(Path.cwd(), COMPOSE % "./uploads:/uploads", **known).config("web").volumes["/uploads"] == volume
+
+
 def test_a_private_file_that_is_mounted_by_itself():
     assert closed_entries(checkout(f"umask 022; {SITE}; chmod 640 site/a/b", "./site/a/b:/b:ro")) == {"": 0o640}
 

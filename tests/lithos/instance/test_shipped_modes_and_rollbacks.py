@@ -43,6 +43,13 @@ def test_an_edit_keeps_the_mode_and_owner_that_the_service_has_set(node, mode, w
     assert mode_of(node, "file") == 0o644
 
 
+def test_a_file_that_was_opened_for_another_user_stays_so_after_a_deployment_from_a_clone(node):
+    deploy(node, {"settings": b"1"}, private=[(666, "/settings")])
+    for content in (b"1", b"2"):
+        deploy(node, {"settings": content})
+        assert mode_of(node, "settings") == 0o666
+
+
 def test_a_restored_file_stays_private_in_an_update(node, copy_of):
     deploy(node, {"file": b"1"})
     (node.top / "file").chmod(0o600)

@@ -67,6 +67,15 @@ def test_a_new_volume_belongs_to_its_user_but_data_keeps_its_owner(machine):
     assert owner("full", ", owned: true, subpath: a/b") == ["7:8"]
 
 
+def test_an_empty_volume_gets_its_attributes_and_one_with_data_keeps_its_own(machine):
+    def status(attributes, then="true"):
+        volume = f"volumes: {{/new: !Volume {{name: uploads, owned: true, attributes: '{attributes}'}}}}"
+        return run(machine, f"stat -c %a-%u:%g /new; {then}", volume)
+
+    assert status("775 33:34", "touch /new/file") == ["775-33:34"]
+    assert status("777 0:0") == ["775-33:34"]
+
+
 def test_a_subpath_is_a_part_of_the_volume_and_follows_no_symlink(machine):
     options = "volumes: {/all: !Volume {name: data}, /part: !Volume {name: data, subpath: a/b}}"
     run(machine, "true", options)

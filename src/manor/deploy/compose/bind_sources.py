@@ -25,6 +25,8 @@ from manor.deploy.compose.git_files import is_ignored
 from manor.deploy.compose.mount_history import MountHistory
 from manor.deploy.compose.mount_options import declared_kinds
 from manor.deploy.compose.parser.model import Diagnostics, Project
+from manor.deploy.compose.private_modes import find_opened
+from manor.deploy.compose.secret_files import KEY_NAME, SECRET_NAME
 from manor.deploy.compose.service import Target
 from manor.deploy.compose.source_trees import image_has_files
 from manor.deploy.compose.spec import Mount, ServiceSpec
@@ -33,8 +35,6 @@ from manor.model.project_section import DATA, FILES, MountRecord
 from manor.model.volumes.path_volumes import volume_for, volume_names
 
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore"})
-KEY_NAME: Final = re.compile(r"\.(key|pem)$")
-SECRET_NAME: Final = re.compile(rf"(^|\.)env($|\.)|{KEY_NAME.pattern}")
 
 _SYSTEM_TREES: Final = (
     "/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/snap", "/sys", "/usr",
@@ -172,6 +172,18 @@ class BindSources:
             return source
         return self.owner(outer)
 
+    def first_attributes(self, source: Source) -> str:
+        """Return the mode and owner with which the volume of a data directory starts, unless they are the usual ones.
+
+        The first deployment decides, because a clone lacks the directory.
+        """
+        if source.kind is not Kind.DATA:
+            return ""
+        if (record := self._history.find(source.key)) is not None:
+            return record.attributes
+        opened = find_opened(self._project, source.path).get(".")
+        return "" if opened is None else bytes(opened).decode()
+
     def records(self) -> list[MountRecord]:
         """Return the decisions, as a release stores them."""
         owners = {source: self.owner(source) for source in self._sources.values()}
@@ -194,6 +206,7 @@ class BindSources:
                 parts={_storable(part.key): part.files_or_data for part in parts},
                 absolute="" if written == source.key else _storable(written),
                 has_files=source.kind is Kind.CONTENT and _has_files(source.path),
+                attributes=self.first_attributes(source),
             )
             records.append(record)
         return records

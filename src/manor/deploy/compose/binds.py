@@ -13,15 +13,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.deploy.compose.bind_sources import KEY_NAME, SECRET_NAME, BindSources, Kind, Source
+from manor.deploy.compose.bind_sources import BindSources, Kind, Source
 from manor.deploy.compose.desktop_files import DESKTOP_FILES, without_desktop_files
 from manor.deploy.compose.generated import GeneratedVolume, HostDirectory
 from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.mount_notices import setting_for, setting_for_path
 from manor.deploy.compose.network_mode import is_on_host_network
 from manor.deploy.compose.parser.resolve import shown_path
-from manor.deploy.compose.private_modes import find_private
-from manor.deploy.compose.secret_files import secret_files
+from manor.deploy.compose.private_modes import find_opened, find_private
+from manor.deploy.compose.secret_files import KEY_NAME, SECRET_NAME, secret_files
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import is_source_tree
 from manor.deploy.compose.spec import Mount
@@ -268,7 +268,9 @@ class Binds:
         if owner.kind is Kind.SHIPPED and owner.is_file:
             subpath = owner.path.name
         volume = DataVolume(name=owner.volume, read_only=read_only, subpath=subpath, owned=True)
-        if owner.kind is Kind.DATA or self._sources.is_no_longer_shipped(owner):
+        if owner.kind is Kind.DATA:
+            return replace(volume, attributes=self._sources.first_attributes(owner) or None)
+        if self._sources.is_no_longer_shipped(owner):
             return volume
         real = Path(os.path.realpath(owner.path))
         if owner.kind is Kind.SHIPPED and not owner.is_file and not os.path.lexists(owner.path):
@@ -301,7 +303,7 @@ class Binds:
         work_path = str("/work" / real.relative_to(self._root.resolve()))
         if os.path.isfile(real):
             inside = posixpath.join(inside, source.path.name)
-            self.steps.append(CopyStep(work_path, inside, attributes=self._private(real)))
+            self.steps.append(CopyStep(work_path, inside, attributes=self._attributes(source, real)))
         else:
             self.steps += self._copy_directory(source, work_path, inside)
         self._copied[source.path] = inside
@@ -317,7 +319,7 @@ class Binds:
         secrets = [str(file.relative_to(source.path)) for file in self._secrets_inside(source)]
         rules = [*_EVERYTHING, *_NO_SQLITE_JOURNALS, *_NO_DESKTOP_FILES]
         rules += [f"!/{glob.escape(path)}" for path in volumes + secrets]
-        attributes = self._private(source.path, parse_rules(tuple(rules), with_defaults=False))
+        attributes = self._attributes(source, source.path, parse_rules(tuple(rules), with_defaults=False))
         # Nodes read the files of a writable mount from the image's topmost layer.
         shared = source.kind is Kind.CONTENT
         yield CopyStep(work_path, inside, rules, no_default_rules=True, attributes=attributes, shared=shared)
@@ -328,10 +330,12 @@ class Binds:
         if tracked:
             yield TextStep({inside + TRACKED_SUFFIX: format_tracked(tracked)})
 
-    def _private(self, path: Path, selection: FileFilter | None = None) -> dict[str, str]:
-        """Return the `attributes` of `!Copy` that keep private files private."""
-        found = find_private(self._service.project, path, selection).items()
-        return {escape_path(os.fsencode(name)).decode(): bytes(one).decode() for name, one in found}
+    def _attributes(self, source: Source, path: Path, selection: FileFilter | None = None) -> dict[str, str]:
+        """Return the `attributes` of `!Copy` for the entries that keep their mode and owner."""
+        found = find_private(self._service.project, path, selection)
+        if source.kind is Kind.SHIPPED:
+            found |= find_opened(self._service.project, path, selection)
+        return {escape_path(os.fsencode(name)).decode(): bytes(found[name]).decode() for name in sorted(found)}
 
     def _covered(self, source: Source) -> set[str]:
         """Return the subdirectories that another volume hides wherever this source is mounted, such as node_modules."""

@@ -290,7 +290,11 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
 
 def _container_format(configs: Iterable[ContainerConfig]) -> int:
     """Return the format that nodes must read. A project that uses no newer option keeps the release that it has."""
-    return CONTAINER_FORMAT if any(config.discard_output for config in configs) else _USUAL_CONTAINER_FORMAT
+    for config in configs:
+        volumes = (volume for volume in config.volumes.values() if isinstance(volume, DataVolume))
+        if config.discard_output or any(volume.attributes for volume in volumes):
+            return CONTAINER_FORMAT
+    return _USUAL_CONTAINER_FORMAT
 
 
 def _add_config(native: CompiledProject, service: Service, config: ServiceConfig) -> None:

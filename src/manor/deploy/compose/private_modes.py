@@ -1,4 +1,6 @@
-"""Find the mounted files that not everyone may read. As in Docker, they keep their mode and owner.
+"""Find the mounted files that keep their mode and owner, as in Docker.
+
+These are the files that not everyone may read, and in a writable mount those that were opened for another user.
 
 All other files get the mode 644 or 755, so that every checkout gives the same image.
 """
@@ -11,9 +13,9 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from manor.deploy.compose.bind_sources import SECRET_NAME
 from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.parser.model import Project
+from manor.deploy.compose.secret_files import SECRET_NAME
 from manor.image_delivery.attributes import ID_MAX, Attributes
 from manor.vagga.inputs.context_modes import kept_mode
 from manor.vagga.inputs.file_selection import FileFilter
@@ -35,6 +37,22 @@ def find_private(project: Project, top: Path, selection: FileFilter | None = Non
         tracked = {directory / path for path in tracked_files(directory)}
         private.update(path for path, file in secrets.items() if file not in tracked)
     return {path: _attributes(closed[path]) for path in sorted(private)}
+
+
+def find_opened(project: Project, top: Path, selection: FileFilter | None = None) -> dict[str, Attributes]:
+    """Return the entries that `chmod 777`, `chown` or `chgrp` has made writable for a user besides the checkout's.
+
+    Root's do not count, since a local container leaves such files in many checkouts.
+    """
+    checkout = project.directory.stat()
+
+    def is_opened(status: os.stat_result) -> bool:
+        is_for_all = status.st_mode & ~checkout.st_mode & stat.S_IWOTH
+        is_for_group = status.st_mode & stat.S_IWGRP and status.st_gid not in (0, checkout.st_gid)
+        is_for_user = status.st_uid not in (0, checkout.st_uid)
+        return not stat.S_ISLNK(status.st_mode) and bool(is_for_all or is_for_group or is_for_user)
+
+    return {path: _attributes(status) for path, status in _walk(top, selection) if is_opened(status)}
 
 
 def _sample_mode(project: Project, directory: Path) -> int:

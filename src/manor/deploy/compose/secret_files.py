@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Final
 
 from manor.config.errors import ManorError
 from manor.deploy.compose.images import copies_file, read_build
@@ -14,6 +16,9 @@ from manor.deploy.compose.parser.model import Project
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.service import Service
 from manor.deploy.compose.spec import Build
+
+KEY_NAME: Final = re.compile(r"\.(key|pem)$")
+SECRET_NAME: Final = re.compile(rf"(^|\.)env($|\.)|{KEY_NAME.pattern}")
 
 
 def secret_files(project: Project) -> set[Path]:

@@ -138,12 +138,20 @@ def _subpath_problem(path: str) -> str | None:
 _VolumeName = Annotated[str, Pattern(PLAIN_NAME.pattern, "write up to 64 letters, digits and `_.-`")]
 
 
+def _attributes_problem(text: str) -> str | None:
+    match = re.fullmatch(r"[0-7]{3} ([0-9]{1,5}):([0-9]{1,5})", text)
+    if match is None or max(map(int, match.groups())) > 65_535:
+        return "expected an octal mode and ids up to 65535, as in `775 33:33`"
+    return None
+
+
 class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
     """`!Volume {name: data}`: a directory in the sandbox's `volumes-dir`. Without a name it belongs to one instance.
 
     Attributes:
         subpath: mount only this part of it. A missing one is created as a directory.
         owned: while it is new or has no files, it belongs to the process's user instead of root.
+        attributes: its mode and owner while it is empty, such as `775 33:33`.
         adopts: a new volume takes over the anonymous one that the daemon had at this mount point.
         replica_names: the volumes that the second and later instances get instead. Further instances start over.
         ship: a directory of the image whose files are kept up to date in it; see `instance/shipped_volumes.py`.
@@ -154,6 +162,7 @@ class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
     seed: bool = True
     subpath: Annotated[str, Check(_subpath_problem)] | None = None
     owned: bool = False
+    attributes: Annotated[str, Check(_attributes_problem)] | None = None
     adopts: bool = False
     replica_names: tuple[_VolumeName, ...] = ()
     ship: PlainAbsolute | None = None

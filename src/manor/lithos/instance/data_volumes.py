@@ -20,6 +20,7 @@ from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.host.lithos_files.container import DataVolume
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
+from manor.image_delivery.attributes import Attributes
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 
 NOBODY: Final = 65_534
@@ -30,6 +31,10 @@ def prepare_volume(instance: Instance, planned: PlannedVolume, seed: int | None,
     options, place = planned.volume, planned.host
     assert isinstance(options, DataVolume) and place is not None
     is_new = not options.ship and ensure_volume(place, seed, first_id, must_exist=planned.must_exist)
+    if options.attributes and (is_new or _is_empty(Path(place.path))):
+        wanted = Attributes.parse(options.attributes.encode())
+        os.chown(place.path, wanted.uid, wanted.gid)
+        os.chmod(place.path, wanted.mode)
     if not (options.subpath or options.owned):
         return
     with closing_fd(os.open(place.path, os.O_PATH)) as top, closing_fd(_open_subpath(top, options.subpath)) as mounted:

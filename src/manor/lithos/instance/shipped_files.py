@@ -90,8 +90,12 @@ def give_to(top: int, paths: Collection[str], owner: tuple[int, int]) -> None:
 
 
 def change_privacy(top: int, before: Mapping[str, Attributes], wanted: Mapping[str, Attributes]) -> None:
-    """Close or open the entries whose private mode a release changes, also those that the service has edited."""
-    for path in sorted(path for path in {*before, *wanted} if before.get(path) != wanted.get(path)):
+    """Close or open the entries whose private mode a release changes, also those that the service has edited.
+
+    An entry that was opened for another user stays so, because git stores neither that mode nor the owner.
+    """
+    closed = {path for path, attributes in before.items() if not attributes.mode & stat.S_IROTH}
+    for path in sorted(path for path in {*closed, *wanted} if before.get(path) != wanted.get(path)):
         with opened_path(top, path) as fd:
             if fd is None or not (os.path.isfile(fd) or os.path.isdir(fd)):
                 continue

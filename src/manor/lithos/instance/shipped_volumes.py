@@ -73,7 +73,7 @@ class _User(msgspec.Struct, frozen=True, kw_only=True):
         return posixpath.dirname(self.source) == CONTENT_DIRECTORY
 
     def private_paths(self) -> dict[str, Attributes]:
-        """Return the entries of a checkout that not everyone may read. The directory itself is `.`."""
+        """Return the entries of a checkout with a mode and owner of their own. The directory itself is `.`."""
         if not self.ships_checkout:
             return {}
         try:
