@@ -42,6 +42,8 @@ class Shop(WatchedProject):
         for host, name in present:
             reported = document["nodes"][host]["report"]["instances"][name]
             reported |= {"overlay_address": "10.1.0.1", "listening": self.listens and reported["state"] == "ready"}
+            if reported["listening"]:
+                reported["open_ports"] = {"reachable": [8000]}
         self.most = max(self.most, len({*present, *self.exiting}))
         self.fewest = min(self.fewest, sum(instance.ready_at <= now for instance in present.values()))
 
@@ -92,6 +94,8 @@ def test_a_worker_stops_before_its_successor_starts(tmp_path, change, count):
         ("", "", True, False),
         ("expose: [8000]", "", True, True),
         ("", "proxy: {image: app, depends_on: [web]}", True, True),
+        ("expose: [3000]", "", True, False),
+        ("expose: [3000]", "proxy: {image: app, depends_on: [web]}", True, True),
         ("", "", False, False),
         ("expose: [8000]", "", False, False),
         ("", "flower: {image: app, depends_on: [web]}", False, False),

@@ -1,13 +1,16 @@
 """Tell a worker, which nothing connects to, from a server. Two of a worker would do its work twice.
 
 Neither the file nor the nodes can tell alone: a worker often shares a server's image and `expose`, and may open a port
-for its metrics. So a server needs both: a declared port or a dependent, and a listening port once it has run. A server
-that is taken for a worker only makes its clients wait.
+for its metrics. So a server needs both: a declared port or a dependent, and a listening port once it has run. Without a
+dependent, that must be a port which it declares. A server that is taken for a worker only makes its clients wait.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from manor.model.release import ServiceRecord
+from manor.model.reports import Instance
 from manor.model.rules.nodes import COMPLETED, READY
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
@@ -21,9 +24,10 @@ def note_listening(role: RoleRound) -> None:
         slots = [name for name, slot in state.slots.items() if daemon in slot.daemons]
         if len(slots) > 1 and not role.is_unchanged(daemon):
             continue
+        declared = () if _is_needed(role, daemon) else _ports(role, daemon)
         # lithos looks for the ports of a container only if that has an address in the service network.
         seen = [
-            instance.listening
+            _listens(instance, declared)
             for slot in slots
             for _, instance in instance_reports(role, daemon, slot)
             if instance.listening
@@ -35,14 +39,24 @@ def note_listening(role: RoleRound) -> None:
     state.listening = listening
 
 
+def _listens(instance: Instance, declared: Collection[str]) -> bool:
+    """Return whether an instance has opened a TCP port, which must be one of the `declared` if there are any."""
+    if not (declared and instance.open_ports and instance.open_ports.reachable):
+        return instance.listening
+    return any(f"{port}/tcp" in declared for port in instance.open_ports.reachable)
+
+
 def is_worker(role: RoleRound, daemon: str) -> bool:
     """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration."""
     if not _is_observable(role, daemon):
         return False
-    is_needed = any(daemon in other.after for other in role.declaration.daemons.values())
-    is_needed |= any(daemon in command.after for command in role.declaration.commands.values())
-    has_clients = is_needed or bool(_ports(role, daemon))
+    has_clients = _is_needed(role, daemon) or bool(_ports(role, daemon))
     return not (has_clients and role.state.listening.get(daemon, True))
+
+
+def _is_needed(role: RoleRound, daemon: str) -> bool:
+    declaration = role.declaration
+    return any(daemon in other.after for other in (*declaration.daemons.values(), *declaration.commands.values()))
 
 
 def may_be_same_worker(role: RoleRound, one: str, other: str) -> bool:
