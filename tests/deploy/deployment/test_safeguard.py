@@ -156,8 +156,12 @@ def test_another_repository_under_a_taken_name(acme, tmp_path, url):
     cluster, globex = Cluster(acme), repository(tmp_path / "globex", url)
     warning = cluster.check(globex)
     assert "from https://git.example.com/acme/shop.git" in warning and "take over its volumes" in warning
-    cluster.role.update(version=None, volumes={})  # removed, but its volumes are still there
-    assert "take over its volumes" in cluster.check(globex)
+    cluster.role.update(version=None, volumes={})
+    pins = {"shop/data": {"host": "node1", "ts": 1}}
+    cluster.responses["/v1/schedule"] = {"data": {"state": {"_cluster": {"volumes": pins}}}}
+    assert "take over its volumes" in cluster.check(globex), "it is removed, but its volumes are still there"
+    pins.clear()
+    assert not cluster.check(globex)
 
 
 def test_another_directory_of_the_repository_or_none_is_another_project(acme, tmp_path):

@@ -108,7 +108,8 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str) -
     role = fetch_role(connection, name)
     running = role.destination
     # A removed project still counts if it has volumes, because they outlive it.
-    removed = role.newest_version if provenance.volumes else None
+    has_left_volumes = not running and provenance.volumes and _volumes_of(name, role, fetch_schedule(connection).pins)
+    removed = role.newest_version if has_left_volumes else None
     theirs = provenance.deployed[name].get(running or removed or "")
     if theirs is None:
         return
@@ -129,14 +130,17 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str) -
         yield Finding(Severity.HAZARD, changed)
 
 
+def _volumes_of(name: str, role: RoleInfo, pins: Collection[str]) -> list[str]:
+    return sorted({*role.volumes, *(key.partition("/")[2] for key in pins if key.startswith(f"{name}/"))})
+
+
 def _describe_rename(connection: Connection, provenance: Provenance, name: str) -> str | None:
     """Return a hazard if the project's current data is in the volumes that it had under another name."""
     if not provenance.volumes or fetch_role(connection, name).destination:
         return None
     pins = fetch_schedule(connection).pins
     for other, role in fetch_roles(connection).items():
-        pinned = [key.partition("/")[2] for key in pins if key.startswith(f"{other}/")]
-        left_behind = sorted({*role.volumes, *pinned})
+        left_behind = _volumes_of(other, role, pins)
         if other == name or not left_behind:
             continue
         theirs = _last_origin(connection, other)
