@@ -293,7 +293,11 @@ class _Change(msgspec.Struct, frozen=True):
             return self._hazard(HazardKind.DIFFERENT, service, volume, consequence, remedy)
         state = "new" if replacement in self.after[successor].shipped else "empty"
         consequence = f"`{successor}` would start on the {state} volume `{replacement}`{instead}"
-        remedy = _mount_by_name(volume, path) if len(old.parts) == 1 else "keep the old mount"
+        if volume in self.before[service].shipped:
+            # Mounted by its name, the volume would get no more of the checkout's files.
+            remedy = "keep the old mount; if you have renamed its path, add a symlink with the old name"
+        else:
+            remedy = _mount_by_name(volume, path) if len(old.parts) == 1 else "keep the old mount"
         return self._hazard(HazardKind.EMPTY, service, volume, consequence, remedy)
 
     def _hazard(self, kind: HazardKind, service: str, volume: str, consequence: str, remedy: str) -> VolumeHazard:
