@@ -47,9 +47,9 @@ def test_restart_policy(policy: str, ending: Ending, state: str, failures: int) 
         (Ending(code=255), {}, "boot", False),
         (FAILURE, {}, "an earlier boot", True),
         (FAILURE, {"health": Probe(exec=("check",))}, "boot", True),
-        (Ending(signal=signal.SIGSEGV), {}, "boot", True),
+        (Ending(signal=signal.SIGSEGV), {}, "boot", False),
         (Ending(code=128 + signal.SIGKILL), {}, "boot", True),
-        (Ending(code=1, out_of_memory=True), {}, "boot", True),
+        (Ending(signal=signal.SIGKILL, out_of_memory=True), {}, "boot", False),
     ],
 )
 def test_a_command_without_a_policy_stays_stopped_after_an_error_of_its_own(ending, options, boot_id, is_restarted):

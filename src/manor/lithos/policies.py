@@ -60,7 +60,7 @@ def is_restarted(instance: Instance, record: Record, ending: Ending, restarts: i
     config = instance.container
     if config.restart == "auto":
         stops_on_error = instance.entry.stop_on_error == record.boot_id and config.health is None
-        is_final = ending.code == 0 or (stops_on_error and not ending.was_killed)
+        is_final = ending.code == 0 or (stops_on_error and ending.is_crash)
         return not is_final or _has_listened(config, record)
     if config.restart == "on-failure":
         return ending.code != 0 and (config.restart_limit is None or restarts < config.restart_limit)

@@ -223,11 +223,6 @@ class Ending:
         sent = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
         return self.out_of_memory or (self.code != 0 and (self.signal or (self.code or 0) - 128) not in sent)
 
-    @property
-    def was_killed(self) -> bool:
-        """Return whether a signal or a lack of memory ended the process, or the command that its shell ran."""
-        return self.out_of_memory or self.code is None or 0 < self.code - 128 <= signal.SIGRTMAX
-
     def __str__(self) -> str:
         cause = " (out of memory)" if self.out_of_memory else ""
         if self.signal is None:
