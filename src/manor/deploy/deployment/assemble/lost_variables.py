@@ -150,7 +150,8 @@ def _is_overridden(source: VariableSource, present: Sources, project: Project) -
 
 def _describe_loss(file: str, names: Collection[str], project: Project) -> str:
     if project.file_source is from_disk:
-        remedy = "provide that file with its values" if file else "set the same values, there or in .env"
+        in_file = "provide that file with its values, and unset any that are empty in the shell"
+        remedy = in_file if file else "set the same values, there or in .env"
     else:
         words = f"push {shlex.quote(file)}" if file else f"set {min(names)}"
         command = f"manor env {words} -p {project.name}"
