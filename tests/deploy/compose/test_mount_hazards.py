@@ -4,6 +4,7 @@ import re
 import subprocess
 
 import pytest
+from msgspec.structs import replace
 
 from manor.host.lithos_files.container import ImagePath, Persistent
 from manor.model.allowances import Allowances
@@ -109,3 +110,14 @@ def test_a_file_inside_data_is_refused_until_it_is_declared(directory):
     script = "mkdir -p data; touch data/app.ini"
     assert "do not show it" in compile_service(directory, options, script, "x-manor: {data: [./data]}").hazards
     assert compile_service(directory, options, top="x-manor: {data: [./data], files: [./data/app.ini]}").hazards == ""
+
+
+def test_a_source_mount_that_the_running_service_lacks_would_delete_its_writes(directory):
+    def compile_beside(running):
+        return compile_service(directory, "volumes: [.:/app]", top="x-manor: {files: [.]}", running=running)
+
+    without = compile_beside(compile_service(directory, "volumes: [.:/app]").native.spec)
+    assert "first copy its data into this checkout with `manor cp web:/app/PATH ./PATH`" in without.hazards
+    volumes = [record.volume for record in without.native.spec.mounts]
+    mounted = without.native.spec.map_services(lambda _, record: replace(record, shipped_volumes=volumes))
+    assert not compile_beside(mounted).hazards

@@ -23,7 +23,7 @@ from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.private_modes import find_opened, find_private
 from manor.deploy.compose.secret_files import KEY_NAME, SECRET_NAME, secret_files
 from manor.deploy.compose.service import KeyPath, Service
-from manor.deploy.compose.source_trees import is_source_tree
+from manor.deploy.compose.source_trees import image_has_files, is_source_tree
 from manor.deploy.compose.spec import Mount
 from manor.deploy.compose.steps import CopyStep, EnsureDirStep, GeneratedStep, TextStep
 from manor.host.lithos_files.container import DataVolume, ImagePath, Readonly
@@ -153,7 +153,7 @@ class Binds:
         service.hazard(
             key,
             f"{cause}, so a deployment would delete what `{service.name}` writes to {mount.target}",
-            f"to mount it and keep that, write {setting}; if it only serves development, remove it or add `:ro`",
+            f"to keep later writes, write {setting}; if the mount only serves development, remove it or add `:ro`",
         )
 
     def _explain(self, key: KeyPath, mount: Mount, source: Source, owner: Source) -> None:
@@ -174,6 +174,12 @@ class Binds:
         elif owner.kind is Kind.SHIPPED and not mount.read_only and self._must_spread:
             cause = f"the replicas cannot share a node, so each would write to its own copy of {shown}"
             service.hazard(key, cause, "add `:ro`, or let them run on one node")
+        elif self._covers_earlier_writes(mount, owner):
+            cause = (
+                f"`{service.name}` runs without this mount, so what it has written to {mount.target} would be deleted"
+            )
+            save = f"manor cp {service.name}:{posixpath.join(mount.target, 'PATH')} {posixpath.join(shown, 'PATH')}"
+            service.hazard(key, cause, f"first copy its data into this checkout with `{save}`")
         elif sources.is_declared(source):
             return
         elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):
@@ -209,6 +215,14 @@ class Binds:
         service = self._service
         limit = 1 if is_on_host_network(service) else service.spec.deploy.placement.max_replicas_per_node
         return bool(limit) and ("autoscale" in service.extension or (service.spec.replicas or 1) > (limit or 0))
+
+    def _covers_earlier_writes(self, mount: Mount, owner: Source) -> bool:
+        """Return whether the running service has the image's own copy of the source in place of a writable mount."""
+        service = self._service
+        running = service.target.running.daemons.get(service.name)
+        if running is None or mount.read_only or owner.volume in (*running.named_volumes, *running.shipped_volumes):
+            return False
+        return owner.is_volume and image_has_files(service.spec.build, mount)
 
     def _may_lose_journal(self, mount: Mount, source: Source) -> bool:
         """Return whether a writable database is mounted by itself, in a directory that is not kept."""
