@@ -295,7 +295,10 @@ class _Change(msgspec.Struct, frozen=True):
         consequence = f"`{successor}` would start on the {state} volume `{replacement}`{instead}"
         if volume in self.before[service].shipped:
             # Mounted by its name, the volume would get no more of the checkout's files.
-            remedy = "keep the old mount; if you have renamed its path, add a symlink with the old name"
+            remedy = (
+                "if you have renamed its path, keep the old mount, and add a symlink with the old name;"
+                f" otherwise first copy what the service wrote into your checkout with `manor cp {service}:PATH PATH`"
+            )
         else:
             remedy = _mount_by_name(volume, path) if len(old.parts) == 1 else "keep the old mount"
         return self._hazard(HazardKind.EMPTY, service, volume, consequence, remedy)
