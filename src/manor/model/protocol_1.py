@@ -9,6 +9,7 @@ A command of 1.1.0 also reads constants in responses, and nothing else does: `fi
 `deploy/provision/on_node.py`. It may also send the actions `pin_volume` and `pin_volume_for_dump`.
 
 The package restarts a lithos of 1.1.0 or earlier instead of reloading it; see `packaging/control/preinst`.
+Its `postrm` takes the newer keys out of the processes files in a downgrade.
 """
 
 from __future__ import annotations
