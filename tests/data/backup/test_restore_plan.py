@@ -388,3 +388,17 @@ def test_a_volume_that_no_service_has_used_is_no_hazard():
     unused = VolumePin(host="a", ts=HOUR, confirmed=True)
     result = plan(facts([taken(2)], {DATA: pin(), CACHE: unused}))
     assert ([step.volume for step in result.steps], result.hazards) == ([DATA], [])
+
+
+def test_going_back_to_another_clusters_backup_settles_the_cluster_but_not_the_clocks():
+    moved, own = pin("b", 3), {"since": 3 * HOUR, "restored": True}
+    set_back = replace(pin("b", 5), restore_point=POINT)
+    snapshots = [taken(2, cluster="old"), taken(4, moved, sequence=1, **own)]
+    result = plan(facts(snapshots, {DATA: set_back}))
+    assert (result.steps[0].snapshot.id, result.hazards) == ("a2", [])
+
+    # This backup may have been taken after the restore and before the requested time.
+    snapshots.append(taken(9000, set_back, sequence=2, **own))
+    result = plan(facts(snapshots, {DATA: set_back}), at=6 * HOUR)
+    [hazard] = result.hazards
+    assert result.steps[0].snapshot.id == "a2" and "the clock of b was wrong" in hazard

@@ -14,7 +14,12 @@ from manor.config.errors import ManorError
 from manor.data.backup.choice.candidates import VolumeBackups
 from manor.data.backup.choice.chooser import choose
 from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
-from manor.data.backup.choice.project import compare_volumes, complete_chosen_sets, with_continuous_backups
+from manor.data.backup.choice.project import (
+    compare_volumes,
+    complete_chosen_sets,
+    require_one_cluster,
+    with_continuous_backups,
+)
 from manor.data.backup.choice.uncovered import UnsavedContent, describe_nearest_moments
 from manor.data.backup.history import THIS_CLUSTER, UnclearChoice, format_time
 from manor.data.backup.model import END_OF_TIME_MS
@@ -98,7 +103,9 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
                 f" all other database users get their passwords from {source}"
             )
     require_own_directories(plan.steps)
-    plan.hazards += compare_volumes(list(filter(None, chosen.values())), snapshots, request, facts)
+    used = list(filter(None, chosen.values()))
+    require_one_cluster(used, facts.id)
+    plan.hazards += compare_volumes(used, snapshots, request, facts)
     return plan
 
 

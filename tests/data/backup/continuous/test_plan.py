@@ -518,3 +518,23 @@ def test_the_moments_that_are_refused_are_a_gap_which_thinning_does_not_widen(ev
     new = begin_generation(old, event, "b", 10 * HOUR)
     listing = Listing(increments=[increment(6, old), increment(8, old), increment(13, new), increment(14, new)])
     assert [(span.since // HOUR, span.until // HOUR) for span in moments.spans(remaining(listing, 100, 168))] == hours
+
+
+def test_a_project_is_never_put_together_from_two_clusters():
+    recovered = replace(pin("a", 10, "second"), restored=True)
+    own = {"since": 10 * HOUR, "restored": True}
+    increments = [replace(increment(8), cluster="old"), *(replace(increment(n, recovered), **own) for n in (11, 13))]
+    snapshots = [taken(7, cluster="old"), taken(12, recovered, set_id="alone", **own)]
+    cluster = facts(snapshots, {DATA: recovered, MEDIA: recovered}, continuous=Listing(increments=increments))
+    with pytest.raises(UnclearChoice, match="shop/data would come from the cluster `this`, and shop/media from `old`"):
+        plan(cluster)
+    advised = plan(cluster, from_cluster="this", at=12 * HOUR)
+    assert [(step.snapshot.cluster, step.snapshot.reaches) for step in advised.steps] == [("own", 12 * HOUR)] * 2
+    assert advised.hazards == []
+    assert [step.snapshot.cluster for step in plan(cluster, from_cluster="old").steps] == ["old", "old"]
+
+
+@pytest.mark.parametrize(("hour", "is_hazard"), [(8, True), (12, False)])
+def test_increments_must_reach_a_scheduled_backup_of_the_database(hour, is_hazard):
+    cluster = facts([taken(10, set_id="alone")], {}, continuous=Listing(increments=[increment(hour)]))
+    assert ["shop/data reaches" in hazard for hazard in plan(cluster).hazards] == [True] * is_hazard

@@ -38,8 +38,9 @@ def _choose_valid(volume: VolumeBackups, at: int | None) -> Choice:
     preferred = avoid_rejected(
         chosen, volume.offer_point(published.point, chosen.cluster), published.point, published.cluster
     )
-    # An operator who has gone back to another cluster's backup has settled the doubts about this cluster's.
-    is_settled = preferred.snapshot is not None and preferred.snapshot.cluster != chosen.cluster
+    # Without a moment, the only doubt is which cluster is meant, and going back to another one's backup settles that.
+    # With a moment, the doubts are about clocks, which also decide whether a backup counts as rejected.
+    is_settled = at is None and preferred.snapshot is not None and preferred.snapshot.cluster != chosen.cluster
     return Choice(preferred.snapshot, [*newest.warnings, *preferred.warnings], [] if is_settled else newest.hazards)
 
 

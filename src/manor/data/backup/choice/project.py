@@ -10,9 +10,9 @@ from manor.data.backup import sets
 from manor.data.backup.choice.candidates import continuous_candidates
 from manor.data.backup.choice.facts import ClusterFacts, RestoreRequest, is_selected
 from manor.data.backup.continuous.model import Listing
-from manor.data.backup.history import format_moment, format_time
+from manor.data.backup.history import THIS_CLUSTER, UnclearChoice, format_moment, format_time
 from manor.data.backup.sets import FILES
-from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, StoredBackup
 from manor.deploy.client.tables import span_ms
 from manor.model.volumes.node_copies import node_of_copy
 
@@ -57,6 +57,20 @@ def complete_chosen_sets(
     return sets.complete_sets(found, later)
 
 
+def require_one_cluster(chosen: Sequence[BackupSnapshot], cluster: str) -> None:
+    """Raise UnclearChoice if the chosen backups are of several clusters, whose volumes have different histories."""
+    newest = max(chosen, key=lambda snapshot: snapshot.reaches, default=None)
+    other = next((snapshot for snapshot in chosen if newest and snapshot.cluster != newest.cluster), None)
+    if newest is None or other is None:
+        return
+    later, earlier = (THIS_CLUSTER if one.cluster == cluster else one.cluster[:8] for one in (newest, other))
+    raise UnclearChoice(
+        f"{newest.volume} would come from the cluster `{later}`, and {other.volume} from `{earlier}`, so their data"
+        f" would not match; add `--from-cluster {later} --at {format_moment(newest.reaches)}` or"
+        f" `--from-cluster {earlier}`, or name one volume"
+    )
+
+
 def compare_volumes(
     chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot], request: RestoreRequest, facts: ClusterFacts
 ) -> list[str]:
@@ -95,14 +109,16 @@ def describe_shortfalls(
 
     `unchanged` has the ids of the backups that are known to be current.
     """
-    databases = [snapshot for snapshot in chosen if snapshot.is_continuous and snapshot.method != FILES]
-    latest = max(databases, key=lambda database: database.reaches, default=None)
+    databases = [one for one in chosen if one.is_dump or not (one.method == FILES or isinstance(one, StoredBackup))]
     streamed = {piece.stream.volume for piece in listing.pieces}
     incremental = {increment.volume for increment in listing.increments}
     for snapshot in chosen:
         moment = snapshot.reaches
         if snapshot.id in unchanged:
             continue
+        # Two backups that are not continuous are compared by their sets instead.
+        comparable = (database for database in databases if database.is_continuous or snapshot.is_continuous)
+        latest = max(comparable, key=lambda database: database.reaches, default=None)
         if snapshot.method == FILES and latest is not None and moment < latest.reaches:
             yield (
                 f"{snapshot.volume} was last backed up at {format_time(moment)}, but {latest.volume} reaches"
