@@ -350,3 +350,26 @@ def test_the_channel_is_encrypted_survives_lost_responses_and_reports_a_failed_s
         channel.pull(send, KEY, "missing", "send-final", receiver)
     with pytest.raises(ManorError, match="does not open"):
         channel.pull(send, b"x" * 32, "sent", "send-final", receiver)
+
+
+def test_earlier_content_comes_back_in_one_swap(make_cluster):
+    cluster = make_cluster("data", "files")
+    for name in cluster.names:
+        (kept := cluster.path("n1", f".replaced/{name}.1")).mkdir(parents=True)
+        (kept / "earlier").write_text(name)
+    cluster.submit("n1", contents={f"site/{name}": Content(kept=f"{name}.1") for name in cluster.names})
+    cluster.run()
+    assert [(cluster.path("n1", name) / "earlier").read_text() for name in cluster.names] == ["data", "files"]
+    assert cluster.path("n1", ".replaced/data.1/earlier").exists()
+    [record] = Schedule(cluster.play.schedule).pins["site/data"].kept
+    assert record.volumes == ("site/data", "site/files")
+    assert cluster.path("n1", f".replaced/{record.directory}/rows").exists()
+
+
+def test_earlier_content_that_was_deleted_changes_no_volume(make_cluster):
+    cluster = make_cluster("data", "files")
+    cluster.path("n1", ".replaced/data.1").mkdir(parents=True)
+    cluster.submit("n1", contents={f"site/{name}": Content(kept=f"{name}.1") for name in cluster.names})
+    cluster.run()
+    assert "the earlier content of site/files is no longer in .replaced/files.1" in cluster.operation.error
+    cluster.assert_serves_all_rows_on("n1")

@@ -415,7 +415,7 @@ def test_a_deployment_whose_rollback_keeps_crashing_shows_the_output_of_both_rel
     assert (new.cause, new.processes, new.is_final) == ("v2 is being rolled back: web exited", ["web-b"], False)
     assert (old.cause, old.processes) == ("v1 does not come up again: web keeps crashing", ["web-a"])
     assert old.is_final
-    assert old.remedy.endswith("`manor backup restore shop --before v2`.")
+    assert old.remedy.endswith("`manor rollback -p shop v1 --with-data`.")
 
 
 @pytest.mark.parametrize(("database", "gives_up"), [("ready", True), ("starting", False)])
@@ -428,4 +428,4 @@ def test_a_rollback_whose_old_release_keeps_crashing_fails_with_the_restore_as_a
     assert len(troubles) == gives_up
     for trouble in troubles:
         assert (trouble.cause, trouble.processes) == ("v1 does not come up again: web keeps crashing", ["web-a"])
-        assert trouble.is_final and trouble.remedy.endswith("`manor backup restore shop --before v2`.")
+        assert trouble.is_final and trouble.remedy.endswith("`manor rollback -p shop v1 --with-data`.")

@@ -313,7 +313,7 @@ def test_a_crash_after_a_migration_fails_the_command_at_once_with_the_ways_out()
     assert trouble.cause == "v2 does not serve: web exited before it was ready, with status 3"
     [problem] = [problem for problem in find_problems(shop) if problem.kind == "update_stuck"]
     assert problem.severity == "critical" and problem.message.endswith(CHANGE)
-    for way_out in ("Deploy a fix", "`manor rollback -p shop`", "`manor backup restore shop --before v2`"):
+    for way_out in ("Deploy a fix", "`manor rollback -p shop`", "`manor rollback -p shop v1 --with-data`"):
         assert way_out in trouble.remedy and way_out in problem.remedy
     assert not any("web.v1" in images(shop.play) for _ in shop.play.rounds(5))
     shop.act("rollback")

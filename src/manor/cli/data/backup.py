@@ -7,7 +7,7 @@ from functools import partial
 
 from manor.cli.data.backup_enable import disable, enable, enable_arguments
 from manor.cli.data.backup_list import backed_up_name, list_backups, remove_backups, selected_name
-from manor.cli.data.backup_restore import parse_time, restore
+from manor.cli.data.backup_restore import parse_time, restore, undo
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.config.errors import ManorError, NotFound
 from manor.data.backup.choice.facts import is_selected
@@ -94,6 +94,9 @@ def _drill(context: Context) -> int:
 
 def _restore(context: Context) -> None:
     nodes = _nodes(context)
+    if context.options.undo is not None:
+        undo(context, nodes.transfer)
+        return
     name = backed_up_name(context, nodes, stored_only=context.options.stored)
     source = name.partition("/")[0]
     if context.options.project_name is None and (selected := context.project.switched_name) not in (None, source):
@@ -134,6 +137,9 @@ def _restore_arguments(parser: Parser) -> None:
     which.add_argument("--at", metavar="TIME", type=parse_time, help=text)
     which.add_argument("--before", metavar="RELEASE", help="go back to just before the update to this release began")
     which.add_argument("--snapshot", metavar="ID", help="use this snapshot")
+    which.add_argument(
+        "--undo", metavar="ID", help="put back what a restore or rollback has replaced; that prints the ID"
+    )
     parser.add_argument("--from-cluster", metavar="ID", help="use only this CLUSTER of `manor backup list`")
     parser.add_argument("--node", help="the node for lost and new volumes, or for a VOLUME@NODE; implies --lost")
     scope = parser.add_mutually_exclusive_group()

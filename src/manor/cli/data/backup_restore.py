@@ -1,4 +1,4 @@
-"""`manor backup restore`: the arguments and output of `data/volume_operations/restore.py`."""
+"""`manor backup restore`: the arguments and output of `restore.py` and `undo.py` in `data/volume_operations/`."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from typing import Final
 
 from manor.cli.confirmation import report_hazards
 from manor.cli.data.fencing import confirm_and_fence
+from manor.cli.runner import Context
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.data.backup.choice.facts import RestoreRequest
 from manor.data.backup.history import format_fraction, format_moment
 from manor.data.backup.model import END_OF_TIME_MS
+from manor.data.volume_operations.access import VolumeAccess
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.data.volume_operations.fencing import lifting_fences_on_failure
 from manor.data.volume_operations.release_times import fetch_periods, moment_before
 from manor.data.volume_operations.restore import Restore
+from manor.data.volume_operations.undo import plan_undo, resume_undo, run_undo
 from manor.deploy.client.snapshot import ClusterSnapshot
 from manor.deploy.deployment.plan.requests import describe_restore
 from manor.model.volumes.node_copies import shared_name
@@ -153,3 +156,30 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
             print(f"{step.volume} is a dump; {step.target} loads it when you deploy, before its service starts")
         else:
             print(f"{step.volume} is {'empty' if step.empty else 'restored'} on {step.target}")
+
+
+def undo(context: Context, access: VolumeAccess) -> None:
+    options = context.options
+    selects = options.from_cluster or options.node or options.scope or options.allow_empty or options.stored
+    if "/" in options.name or selects or options.project_name not in (None, options.name):
+        context.usage_error(
+            "--undo returns all volumes of that restore, so it takes only a project, --dry-run and --yes"
+        )
+    operation = None if options.dry_run else resume_undo(access, options.undo)
+    if operation is None:
+        plan = plan_undo(access, options.name, options.undo)
+        print(*plan.describe(), sep="\n", flush=True)
+        for warning in plan.warnings:
+            access.warn(warning)
+        refusal = report_hazards(plan.hazards, access.say)
+        if options.dry_run:
+            if refusal is not None and not options.yes:
+                raise ManorError(refusal)
+            return
+        targets = {step.volume: step.target for step in plan.operation.steps}
+        confirm_and_fence(access, targets, is_confirmed=options.yes, refusal=refusal)
+        operation = run_undo(access, plan)
+    for step in operation.steps:
+        print(f"{step.volume} has its earlier content again on {step.target}")
+    if operation.switch is not None:
+        print(f"{operation.switch.role}: {operation.switch.version} runs on that data")

@@ -19,7 +19,10 @@ from manor.image_delivery.progress import QuietDisplay
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("version", metavar="VERSION", nargs="?", help="one of `manor releases` (default: the one that served before)")
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--with-data", action="store_true", help="also return all volumes to that release's end; needs root on nodes")
     add("--no-follow", action="store_true", help="exit once the rollback has started")
+    add = parser.add_argument
     add_dry_run(parser)
     add_hazard_options(parser, "data that a service would not find")
     add_allow_empty(parser)
@@ -28,12 +31,17 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> None:
     """Roll back. After a rollback that has failed or was interrupted, the same command has the same target."""
+    if context.options.with_data and context.options.allow_empty:
+        context.usage_error("--with-data gives each database its earlier data, so leave out --allow-empty")
     project = context.project.name
     display = context.display if context.options.verbose or context.options.json else QuietDisplay(context.display)
     session = Session(Connection(context.agent), display, context.cluster)
     options = ChangeOptions.of(context.options)
     note = UnconfirmedRollback(context.cluster, project)
     version = options.version or _unfinished_target(session, project, note)
+    if context.options.with_data:
+        _roll_back_with_data(session, project, version, options, note)
+        return
     change = rollback_of(session.connection, project, version)
     plans = accept_changes(session, [change], options, check_logins(session, [change], options))
     if options.dry_run:
@@ -47,6 +55,26 @@ def _run(context: Context) -> None:
         session.note(f"{project}: {kept}; to withdraw them, deploy once without `assets`")
 
 
+def _roll_back_with_data(
+    session: Session, project: str, version: str | None, options: ChangeOptions, note: UnconfirmedRollback
+) -> None:
+    from manor.data.volume_operations.rollback import DataRollback, require_clear_target
+
+    if version is None:
+        require_clear_target(session.connection, project)
+    change = rollback_of(session.connection, project, version)
+    rollback = DataRollback(session, change, options)
+    if not rollback.finish_earlier():
+        plan = rollback.confirm()
+        if options.dry_run:
+            return
+        if options.version is None:
+            note.record(change.role, change.wanted.rollback_to)
+        rollback.run(plan)
+    if not options.dry_run:
+        note.clear()
+
+
 def _unfinished_target(session: Session, project: str, note: UnconfirmedRollback) -> str | None:
     role = fetch_role(session.connection, project)
     target = role.version if note.has_led_to(role) else failed_rollback_target(session.connection, project, role)
@@ -58,7 +86,7 @@ def _unfinished_target(session: Session, project: str, note: UnconfirmedRollback
 
 main = Command(
     "rollback",
-    "Return to an earlier release, or undo a running update. Data and migrations are not rolled back.",
+    "Return to an earlier release, or undo a running update. Data stays as it is, unless you add --with-data.",
     _run,
     _arguments,
     project=True,

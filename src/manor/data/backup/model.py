@@ -104,6 +104,8 @@ class Target:
     master: Path
     # The node is set if the volume is this node's own copy (see `model/volumes/node_copies.py`).
     node: str = ""
+    # These daemons take the place of the deployed ones when the volume gets the content that is being staged.
+    next_daemons: Mapping[str, Setup] | None = None
 
     @property
     def key(self) -> str:
@@ -126,16 +128,18 @@ class Target:
 
     def daemons(self) -> dict[str, Setup]:
         """Return the deployed daemons that mount the volume, on any node, or else those that an update adds."""
+        if self.next_daemons is not None:
+            return self._mounting(self.next_daemons)
         current: dict[str, Setup] = {}
         incoming: dict[str, Setup] = {}
         for role in self._roles():
             active = self.schedule.partial_state_of(role).slot
             for slot_name, slot in self.schedule.slots_of(role).items():
-                found = current if slot_name == active else incoming
-                for name, setup in slot.daemons.items():
-                    if self.name in (*setup.volumes, *setup.shipped_volumes):
-                        found[name] = setup
+                (current if slot_name == active else incoming).update(self._mounting(slot.daemons))
         return current or incoming
+
+    def _mounting(self, daemons: Mapping[str, Setup]) -> dict[str, Setup]:
+        return {name: setup for name, setup in daemons.items() if self.name in (*setup.volumes, *setup.shipped_volumes)}
 
     def database_daemons(self) -> set[str]:
         """Return the daemons that a node has seen run a database server on the volume."""

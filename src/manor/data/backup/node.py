@@ -7,7 +7,7 @@ import functools
 import ipaddress
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -36,6 +36,7 @@ from manor.http.trust.node_name import node_name
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
 from manor.model.backup_status import BackupFailure, NodeBackups, RepositoryInUse, VolumeBackupStatus
 from manor.model.names import is_volume_key
+from manor.model.role_state import Setup
 from manor.model.schedule_parts import Schedule
 from manor.model.volumes.node_copies import node_of_copy, shared_name
 from manor.model.volumes.pin import VolumePin
@@ -70,6 +71,8 @@ class Node:
     uploads: Path = Path(UPLOADS_DIRECTORY)
     wal_copies: Path = _STORAGE / WAL_COPIES_DIRECTORY
     master: Path = DEFAULT_MASTER_CONFIG
+    # `Target` explains this field. Only the worker of an operation sets it.
+    next_daemons: Mapping[str, Setup] | None = None
 
     def config(self) -> BackupConfig:
         try:
@@ -115,7 +118,7 @@ class Node:
 
     def _target_at(self, key: str, path: Path) -> Target:
         sandbox, _, name = shared_name(key).partition("/")
-        return Target(sandbox, name, path, self.schedule(), self.master, node_of_copy(key))
+        return Target(sandbox, name, path, self.schedule(), self.master, node_of_copy(key), self.next_daemons)
 
     def directory_of(self, key: str) -> Path:
         """Return a volume's private directory."""

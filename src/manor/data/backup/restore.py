@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import shutil
 from collections.abc import Iterator
@@ -128,6 +129,10 @@ def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Rest
     is_own = is_own_cluster and snapshot.volume == target.key
     sets_logins = logins.may_differ(snapshot, deployed, is_own=is_own) or (is_drill and bool(deployed.digest))
     dropped_slots = drop_slots(restored.data)
+    if target.next_daemons is not None and config is not None and not sets_logins:
+        # A password is changed in the database before the release that has it, so the backup may have it too.
+        running = logins.deployed_logins(dataclasses.replace(target, next_daemons=None), config.repository.key)
+        sets_logins = deployed.digest not in ("", running.digest)
     notes = prepare_database(target, snapshot, restored, sets_logins=sets_logins)
     return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest), dropped_slots=dropped_slots)
 

@@ -67,6 +67,7 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
         project = request.name.partition("/")[0]
         targets = [key for key in facts.pins if is_selected(key, request.target_of(request.name))]
         sources |= {f"{project}/{key.partition('/')[2]}" for key in targets}
+    sources = set(filter(request.covers, sources))
     plan = RestorePlan()
     chosen: dict[str, BackupSnapshot | None] = {}
     for source in _in_scope(without_homeless_copies(sources, request, facts, plan), request, facts, plan):

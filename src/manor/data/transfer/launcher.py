@@ -43,7 +43,7 @@ def _run(id: str) -> None:
         journal = msgspec.json.decode(journal_file.read_bytes(), type=Journal)
     else:
         journal = Journal(order=msgspec.json.decode(file.read_bytes(), type=Order))
-    node = Node(name=journal.order.node)
+    node = Node(name=journal.order.node, next_daemons=journal.order.daemons)
     agents = Agents(journal.order, own_volumes_file(node.master))
     Worker(journal, journal_file, file.with_suffix(".sock"), node, agents).run()
     file.unlink(missing_ok=True)

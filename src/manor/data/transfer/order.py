@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from manor.data.backup.snapshots import SnapshotRecord
+from manor.model.role_state import Setup
 from manor.model.volumes.operation import OperationId, Step
 
 
@@ -16,11 +17,13 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Content(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a volume's new content comes from. Without either of the first two, it is empty."""
+    """Where a volume's new content comes from. Without any of the first three, it is empty."""
 
     snapshot: SnapshotRecord | None = None
     # This is the id of the transfer that has staged the content.
     upload: str = ""
+    # This names a directory in the volume's `.replaced/`.
+    kept: str = ""
     # A dump may be loaded later, once its service is deployed (see `data/backup/deferred.py`).
     may_defer: bool = False
 
@@ -31,6 +34,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[Step]
     # This maps each volume to its new content. A move has none.
     contents: dict[str, Content] = {}
+    # If the release changes with the content, that is prepared for these daemons instead of the deployed ones.
+    daemons: dict[str, Setup] | None = None
     peers: dict[str, Peer] = {}
     # This key encrypts the data between the nodes.
     key: bytes = b""

@@ -1,4 +1,4 @@
-"""Put a volume's next content beside it: from the source of a move, a backup, an upload, or nothing."""
+"""Put a volume's next content beside it: from a move's source, a backup, an upload, earlier content, or nothing."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from functools import partial
 
 from manor.config.errors import ManorError
 from manor.data.backup import isolated, restore
+from manor.data.backup.content_check import check_staged
 from manor.data.backup.deferred import end_transfer, save_point
 from manor.data.backup.model import DumpDeferred
 from manor.data.backup.node import Node
@@ -21,7 +22,9 @@ from manor.host.kernel.files import exists, locked_directory, remove_tree
 from manor.host.kernel.mounts import is_mount_point
 from manor.host.volumes.disk.volume import Volume
 from manor.host.volumes.presence import require_current
+from manor.host.volumes.replaced import replaced_contents
 from manor.model.volumes.operation import Step
+from manor.model.volumes.space import Space, require_space
 from manor.verwalter.volume_files import find_volume
 
 
@@ -104,6 +107,8 @@ class Stager:
             may_defer = content.may_defer and exists(self.node.config_file)
             save_point(self.node.target(key), self.order.id)
             restore.stage(self.node, snapshot, key, self.order.id, may_defer=may_defer)
+        elif content.kept:
+            self._copy_kept(key, content.kept)
         elif content.upload:
             # The upload is checked before any service is stopped for it.
             self.volume(key).require_staged(content.upload)
@@ -111,6 +116,19 @@ class Stager:
             with self.volume(key).staging(self.order.id) as data:
                 remove_tree(data)
                 data.mkdir()
+
+    def _copy_kept(self, key: str, name: str) -> None:
+        """Stage a copy of earlier content. The original stays, because its last increment may not be taken yet."""
+        volume = self.volume(key)
+        source = next((Volume(path) for path in replaced_contents(volume.path) if path.name == name), None)
+        if source is None:
+            remedy = "if the volume has moved since, move it back; otherwise restore a backup with --at"
+            raise ManorError(f"the earlier content of {key} is no longer in .replaced/{name}; {remedy}")
+        require_space(self.node.name, [Space(needed=source.size(), available=volume.available())])
+        with volume.staging(self.order.id) as data:
+            remove_tree(data)
+            source.copy_to(data, final=True)
+            check_staged(self.node.target(key))
 
     def _download(self, stored: BackupSnapshot) -> None:
         directory = self.node.uploads / stored.volume

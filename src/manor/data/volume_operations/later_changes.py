@@ -48,6 +48,10 @@ class _Planner:
         snapshot = step.snapshot
         if snapshot is None or (moment := _moment_of_files(snapshot, request)) is None:
             return False
+        # Nothing writes in the pause before a swap. Only the swap itself has changed the top directory since.
+        pin = self.facts.pins.get(snapshot.volume)
+        if pin is not None and any(kept.stopped_at <= snapshot.time < kept.generation for kept in pin.kept):
+            return False
         if snapshot.id not in self._last_changes:
             self._last_changes[snapshot.id] = self._nodes.call(step.node, FindLastChange(snapshot.record())).last_change
         return self._last_changes[snapshot.id] > max(moment, snapshot.recorded_time)

@@ -39,6 +39,11 @@ class ProjectData(Struct, frozen=True):
 
         back_up_roles(self._access(), roles)
 
+    def mark_restore_point(self, sandbox: str) -> None:
+        from manor.data.volume_operations.backup_first import mark_restore_point
+
+        mark_restore_point(self._access(), sandbox)
+
     def _access(self) -> VolumeAccess:
         from manor.data.volume_operations.access import VolumeAccess
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from manor.config.errors import ManorError, NotFound
 from manor.http.client import Client, Refused
-from manor.model.views.events import Period
+from manor.model.views.events import Period, sole_release
 from manor.model.views.releases import ReleaseInfo
 
 
@@ -30,6 +30,16 @@ def moment_before(version: str, project: str, periods: dict[str, list[Period]]) 
     if not has_predecessor(version, periods):
         raise ManorError(f"no release of {project} is known to have run when the update to {version} began; use --at")
     return periods[version][0].since - 1
+
+
+def last_departure(version: str, periods: Mapping[str, Sequence[Period]]) -> tuple[int, str] | None:
+    """Return the last millisecond before another release began to replace this one, and that other release.
+
+    If that has happened several times, the latest counts. A release that began during another's update does not.
+    """
+    beginnings = [(period.since - 1, other) for other, own in periods.items() for period in own if other != version]
+    departures = (one for one in beginnings if (before := sole_release(periods, one[0])) and before[0] == version)
+    return max(departures, default=None)
 
 
 def has_predecessor(version: str, periods: Mapping[str, Sequence[Period]]) -> bool:

@@ -23,6 +23,7 @@ from manor.data.transfer.order import Content
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.data.volume_operations.later_changes import plan_without_later_changes
 from manor.data.volume_operations.release_times import fetch_periods
+from manor.data.volume_operations.target_release import TargetRelease
 from manor.data.volume_operations.verify import verify_operation
 from manor.host.backup_settings import NOT_ENABLED
 from manor.http.agent_clock import cluster_time
@@ -41,10 +42,13 @@ class Restore:
     request: RestoreRequest
     stored_only: bool = False
     accepts_hazards: bool = False
+    # This release takes over in the same pause. Without it, the running release stays.
+    release: TargetRelease | None = None
 
     @property
     def _digest(self) -> str:
-        return hashlib.sha256(msgspec.json.encode([self.request, self.stored_only])).hexdigest()[:16]
+        version = self.release and self.release.switch.version
+        return hashlib.sha256(msgspec.json.encode([self.request, self.stored_only, version])).hexdigest()[:16]
 
     def resume(self) -> Operation | None:
         """Follow and verify the same request of an interrupted command, if that is still running."""
@@ -58,6 +62,8 @@ class Restore:
         nodes = self.nodes
         unseen: list[str] = []
         facts = _gather_facts(dataclasses.replace(nodes, unseen=unseen), self.request, stored_only=self.stored_only)
+        if self.release is not None:
+            facts = dataclasses.replace(facts, mounts=self.release.mounts)
         try:
             plan, facts = plan_without_later_changes(nodes, self.request, facts)
         except NoBackup as error:
@@ -71,9 +77,10 @@ class Restore:
         steps = [_operation_step(step, facts) for step in plan.steps]
         # This must be checked before any node is fenced.
         nodes.transfer.operations.require_participants(steps, backup_nodes)
-        schedule, releases = nodes.transfer.schedule(), restored_releases(plan, facts)
-        plan.warnings += migration_warnings(schedule, releases)
-        plan.hazards += migration_hazards(schedule, releases)
+        if self.release is None:
+            schedule, releases = nodes.transfer.schedule(), restored_releases(plan, facts)
+            plan.warnings += migration_warnings(schedule, releases)
+            plan.hazards += migration_hazards(schedule, releases)
         spaces = {
             step.volume: nodes.measure(step.snapshot, step.volume, step.node) for step in plan.steps if step.snapshot
         }
@@ -94,7 +101,10 @@ class Restore:
             chosen_backups=chosen,
             mounts=mounts,
             releases=restored_releases(plan, facts),
+            backup_times={step.volume: step.snapshot.reaches for step in plan.steps if step.snapshot},
         )
+        if self.release is not None:
+            operation = self.release.attach_to(operation, "a rollback")
         access.operations.require_participants(steps)
         contents = {
             step.volume: Content(
@@ -102,7 +112,7 @@ class Restore:
             )
             for step in plan.steps
         }
-        operation = access.operations.run(operation, contents)
+        operation = access.operations.run(operation, contents, None if self.release is None else self.release.daemons)
         self._verify(operation)
         return operation
 
@@ -186,7 +196,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
     asked_at = int(cluster_time() * 1000)
     current = [] if stored_only else nodes.catch_up(project, _nodes_with_later_writes(request, inventory))
     listing = nodes.list_all(project, stored_only=stored_only)
-    has_streams = any(is_selected(piece.stream.volume, project) for piece in listing.continuous.pieces)
+    needs_periods = request.at is not None or any(is_selected(key, project) for key in listing.continuous.volumes())
     move_sources = {
         key: pin.move_source for key, pin in pins.items() if pin.move_source in inventory.volumes[key].copies
     }
@@ -199,7 +209,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
         continuous=listing.continuous,
         current=current,
         place=listing.place,
-        periods=fetch_periods(nodes.transfer.agent, project) if has_streams else {},
+        periods=fetch_periods(nodes.transfer.agent, project) if needs_periods else {},
         pins=pins,
         inventory=inventory,
         move_sources=move_sources,

@@ -27,6 +27,7 @@ from manor.http.client import Client
 from manor.http.trust.keys import KEY_BYTES
 from manor.model.cluster_actions import CancelVolumeOperation, StartVolumeOperation
 from manor.model.responses import NodeInfo
+from manor.model.role_state import Setup
 from manor.model.volumes.node_copies import shared_name
 from manor.model.volumes.operation import Operation, Phase, Step, running_on
 
@@ -52,8 +53,23 @@ def describe(operation: Operation) -> str:
     return f"{subject} is complete"
 
 
-def describe_undo(key: str, node: str, kept: str) -> str:
-    return f"the previous content is kept; to go back: manor volumes load {key} {node}:{kept}"
+def describe_way_back(id: str, operation: Operation) -> list[str]:
+    """Return where the replaced content is, and the one command that puts all of it back."""
+    kept = {
+        step.volume: f"{step.target}:{operation.kept[step.volume]}"
+        for step in operation.steps
+        if step.volume in operation.kept
+    }
+    if len(operation.steps) == 1 and operation.switch is None:
+        return [f"the previous content is kept; to go back: manor volumes load {key} {kept[key]}" for key in kept]
+    lines = [f"{key}: the previous content is kept in {place}" for key, place in kept.items()]
+    if kept and all(step.keeps_live_copy and step.volume in kept for step in operation.steps if step.generation):
+        lines.append(describe_undo(operation.project, id))
+    return lines
+
+
+def describe_undo(project: str, id: str) -> str:
+    return f"to go back: manor backup restore {project} --undo {id}"
 
 
 def _describe_stale_copy(step: Step) -> str:
@@ -126,7 +142,10 @@ class Operations:
         if (id := running_on(volumes, operations)) is not None:
             raise ManorError(operations[id].busy_message)
 
-    def run(self, operation: Operation, contents: Mapping[str, Content]) -> Operation:
+    def run(
+        self, operation: Operation, contents: Mapping[str, Content], daemons: dict[str, Setup] | None = None
+    ) -> Operation:
+        """Carry out an operation. `daemons` are those of the release that it switches to."""
         await_runs(self.agent, operation.volumes, self.say)
         id = secrets.token_hex(8)
         key = secrets.token_bytes(KEY_BYTES)
@@ -137,7 +156,9 @@ class Operations:
             raise ManorError(f"unknown node `{min(unknown)}`; known are {', '.join(nodes)}")
         peers = {name: Peer(id=nodes[name].id, address=_url_host(nodes[name].address or name)) for name in involved}
         for node in operation.nodes:
-            order = Order(id=id, node=node, steps=operation.steps, contents=dict(contents), peers=peers, key=key)
+            order = Order(
+                id=id, node=node, steps=operation.steps, contents=dict(contents), daemons=daemons, peers=peers, key=key
+            )
             _START(self.remote(node), order)
         with contextlib.ExitStack() as attempts:
             for volume in operation.volumes:
@@ -157,8 +178,8 @@ class Operations:
         for step in operation.steps:
             if step.volume in operation.left_behind:
                 self.say(_describe_stale_copy(step))
-            if step.volume in operation.kept:
-                self.say(describe_undo(step.volume, step.target, operation.kept[step.volume]))
+        for line in describe_way_back(id, operation):
+            self.say(line)
         if operation.phase == Phase.FAILED:
             raise OperationFailed(describe(operation))
         if not has_succeeded(operation):

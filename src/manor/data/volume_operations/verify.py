@@ -20,9 +20,17 @@ def verify_operation(access: VolumeAccess, operation: Operation, *, accepts_doub
     """Wait for the services of an operation's volumes, and check that they use the data. Raises ManorError."""
     volumes = fetch_inventory(access).volumes
     services = {service for key in operation.volumes if key in volumes for service in volumes[key].users}
-    with _advising_on_migrations(access, operation.volumes):
+    if operation.switch is not None:
+        services.update(daemons_of(access, operation.switch.role))
+    # The data of a switch belongs to its release, so it lacks no migration.
+    with _advising_on_migrations(access, operation.volumes if operation.switch is None else []):
         verify_services(access.agent, sorted(services), access.say)
     require_used(access, operation.steps, accepts_doubt=accepts_doubt)
+
+
+def daemons_of(access: VolumeAccess, role: str) -> list[str]:
+    """Return a role's daemons, as `ROLE/DAEMON`. Raises ManorError."""
+    return sorted({f"{role}/{name}" for slot in access.schedule().slots_of(role).values() for name in slot.daemons})
 
 
 def verify_volume(access: VolumeAccess, key: str) -> None:

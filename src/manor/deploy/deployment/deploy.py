@@ -26,11 +26,13 @@ from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deploy.deployment.plan.review import check_overrides, summarize_first_deployments
+from manor.deploy.deployment.plan.steps import Action, Plan
 from manor.deploy.deployment.queries import fetch_role
 from manor.deploy.deployment.read_ahead import read_projects_ahead
 from manor.deploy.deployment.release import BuiltRelease, Overtaken
 from manor.deploy.deployment.session import Session
 from manor.deploy.deployment.shipped_conflicts import check_shipped_conflicts, find_shipped_edits, verify_shipped_edits
+from manor.deploy.deployment.state import ProjectState, facts_of
 from manor.model.overtaking import Checked
 from manor.model.path_names import check_role_version
 
@@ -103,7 +105,9 @@ def _deploy(
         record_unchanged(session, plans)
         if options.backup and (changing := [plan.project for plan in plans if not plan.is_empty]):
             data.back_up(changing)
-        plans = deliver_releases(session, plans, options.version, options.allow_empty)
+        pairs = zip(changes, plans, strict=True)
+        migrated = [change.state for change, plan in pairs if _needs_restore_point(change.state, plan, options)]
+        plans = _deliver(session, plans, options, data, migrated)
 
     with warning_of_disruptions(session, plans):
         execute_plans(session, plans, options)
@@ -114,6 +118,27 @@ def _deploy(
             verify_shipped_edits(connection.agent, edits, accepted=conflicts)
     summarize_first_deployments(session, changes, plans)
     return new_versions(plans)
+
+
+def _needs_restore_point(state: ProjectState, plan: Plan, options: DeployOptions) -> bool:
+    if options.backup is not None or not plan.services_to(Action.RUN_JOB):
+        return False
+    return state.has_release and bool(state.volumes) and facts_of(state).has_backups
+
+
+def _deliver(
+    session: Session, plans: Sequence[Plan], options: DeployOptions, data: DataAccess, migrated: Sequence[ProjectState]
+) -> list[Plan]:
+    """Deliver the releases, and mark restore points as late as possible: a rollback loses the writes in between."""
+    # A role of roles.yaml may start its update as soon as the release is published.
+    for state in migrated:
+        if not state.declares_itself:
+            data.mark_restore_point(state.sandbox)
+    delivered = deliver_releases(session, plans, options.version, None if migrated else options.allow_empty)
+    for state in migrated:
+        if state.declares_itself:
+            data.mark_restore_point(state.sandbox)
+    return delivered
 
 
 def _fetch_checked(connection: Connection, name: str) -> Checked:
@@ -159,3 +184,5 @@ class DataAccess(Protocol):
     def check_logins(self, changes: Sequence[Change]) -> Iterable[Finding]: ...
 
     def back_up(self, roles: Sequence[str]) -> None: ...
+
+    def mark_restore_point(self, sandbox: str) -> None: ...

@@ -45,5 +45,6 @@ class DeployOptions(ChangeOptions, frozen=True, kw_only=True):
     pull: bool = False
     keep_tags: bool = False  # `--pull missing` or `--pull never`
     remove_orphans: bool = False
-    backup: bool = False
+    # With None, only a migration makes the deployment save the volumes first.
+    backup: bool | None = None
     show: str | None = None

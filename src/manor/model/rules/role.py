@@ -20,6 +20,7 @@ from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
 from manor.model.rules.waits import Wait
 from manor.model.versions import Versions
+from manor.model.volumes.operation import Operation
 from manor.model.volumes.pin import VolumePin
 
 # After a crash, an instance counts as available only at the end of a stabilization window, which grows with restarts.
@@ -66,8 +67,9 @@ class RoleRound:
     # Partners are the roles linked by `with`. An update is `complete` when it waits only for theirs.
     partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)
     complete: bool = False
-    # These are the pins of the whole cluster.
+    # These are the pins and the volume operations of the whole cluster.
     pins: dict[str, VolumePin] = field(default_factory=dict)
+    operations: Mapping[str, Operation] = field(default_factory=dict, kw_only=True)
 
     # The generation at which each of these volumes was deleted.
     deleted_volumes: Mapping[str, int] = field(default_factory=dict, kw_only=True)

@@ -16,20 +16,14 @@ def find_failed_return(role: RoleInfo, instances: Iterable[InstanceInfo]) -> dic
 
 
 def describe_ways_out(project: str, role: RoleInfo) -> str:
-    """Return the choices for an update that is kept, or whose undoing does not end.
-
-    The rollback precedes the restore, or the new release would migrate again.
-    """
+    """Return the choices for an update that is kept, or whose undoing does not end."""
     update = role.update
     assert update is not None
     old = role.rollback_to or update.from_
-    restore = f"`manor backup restore {project} --before {update.to}`"
-    if old != update.from_:  # a fix has failed too
-        restore = f"`manor backup restore {project} --before VERSION`, with the release that migrated"
+    with_data = f"`manor rollback -p {project} {old} --with-data`"
     if update.rollback or update.phase is Phase.REVERTING:
-        return f"If {old} cannot use the data as it is, deploy a fix, or run {restore}."
+        return f"If {old} cannot use the data as it is, deploy a fix, or run {with_data}."
     return (
         f"Deploy a fix, which keeps the data. Or `manor rollback -p {project}` starts {old} on the data as it is;"
-        f" if it cannot use that, go on with {restore}."
-        " Before you roll back, run that with --dry-run to see what your backups have."
+        f" if it cannot use that, {with_data} also returns to its data."
     )

@@ -5,7 +5,7 @@ Their times come from the state, so all nodes derive equal events, and two histo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Literal
 
 import msgspec
@@ -90,3 +90,14 @@ def running_periods(events: Iterable[ReleaseEvent]) -> dict[str, list[Period]]:
         for version in ended - {current}:
             running.pop(version).until = event.at
     return periods
+
+
+def sole_release(periods: Mapping[str, Sequence[Period]], moment: int) -> tuple[str, Period] | None:
+    """Return the release that ran at a moment, with that period. None if an update was under way, or none is known."""
+    running = [
+        (version, period)
+        for version, own in periods.items()
+        for period in own
+        if period.since <= moment and (period.until is None or moment < period.until)
+    ]
+    return running[0] if len(running) == 1 else None

@@ -3,6 +3,7 @@
 - Until every node has sealed its part, any failure aborts, and no volume changes.
 - A decision takes effect only once a majority has stored it, so a later leader cannot take the other one.
 - After a commit, no service starts on old content. A volume whose node fails then waits for that node's swap.
+- A release that belongs to the new content is in force before the volumes are unlocked.
 - The source of a move is deleted only after its target has reported the swap.
 """
 
@@ -10,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 from typing import Final
 
 from msgspec.structs import replace
 
-from manor.model.volumes.operation import Milestone, Operation, Phase, Progress, Step
-from manor.model.volumes.pin import RestorePoint, VolumeLock, VolumePin
+from manor.model.volumes.operation import Milestone, Operation, Phase, Progress, ReleaseSwitch, Step
+from manor.model.volumes.pin import KeptContent, RestorePoint, VolumeLock, VolumePin
 from manor.model.volumes.transitions import Event, advance, begin_generation, create
 
 LEASE_MS: Final = 90_000
@@ -24,6 +26,7 @@ STOP_WITHIN_MS: Final = 300_000
 SWAP_WITHIN_MS: Final = 120_000  # then the other volumes' services no longer wait
 REMEMBERED_MS: Final = 86_400_000
 REMEMBERED_MAX: Final = 20
+_KEPT_MAX: Final = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,13 +43,17 @@ class Coordinator:
     members: int
     is_lost: Callable[[str], bool]
     resumed: Mapping[str, Progress] = field(default_factory=dict)  # by replicated volume: swaps without a worker
+    find_switch_obstacle: Callable[[ReleaseSwitch], str | None] = lambda _: None
+    is_switched: Callable[[ReleaseSwitch], bool] = lambda _: True
 
     def submit(self, id: str, operation: Operation) -> None:
         fresh = Operation(
             reason=operation.reason[:100],
             steps=operation.steps,
+            switch=operation.switch,
             request=operation.request,
             chosen_backups=operation.chosen_backups,
+            backup_times=operation.backup_times,
             mounts=operation.mounts,
             releases=operation.releases,
         )
@@ -90,6 +97,8 @@ class Coordinator:
             is_silent = any(id not in self.progress.get(node, ()) for node in operation.nodes)
             operation = replace(operation, silent_ts=(operation.silent_ts or self.now) if is_silent else None)
             if obstacle := operation.error or self._failed_node(id, operation) or self._changed_volume(id, operation):
+                return self._abort(operation, obstacle)
+            if operation.switch is not None and (obstacle := self.find_switch_obstacle(operation.switch)):
                 return self._abort(operation, obstacle)
         match operation.phase:
             case Phase.PREPARING if self._all_reached(id, operation.nodes, Milestone.PREPARED):
@@ -166,7 +175,7 @@ class Coordinator:
             if pin.lock is not None and pin.lock.error:
                 return self._abort(operation, pin.lock.error)
         if all(pin.lock is not None and pin.lock.stopped for pin in self._pins_of(operation).values()):
-            return self._enter(operation, Phase.SEALING)
+            return self._enter(replace(operation, stopped_at=self.now), Phase.SEALING)
         if self._is_older(operation, STOP_WITHIN_MS):
             nodes = ", ".join(sorted({pin.host for pin in self._pins_of(operation).values()}))
             remedy = "a job may be running, or the node in maintenance; see `manor status`"
@@ -217,7 +226,8 @@ class Coordinator:
             return advance(pin, Event.DUMP_KEPT)
         pin = begin_generation(pin, Event.MOVED if step.source else Event.FILLED, step.target, operation.generation)
         if key in operation.releases and pin.fill is not None:
-            pin = replace(pin, fill=replace(pin.fill, release=operation.releases[key]))
+            fill = replace(pin.fill, release=operation.releases[key], backup_time=operation.backup_times.get(key, 0))
+            pin = replace(pin, fill=fill)
         return replace(advance(pin, Event.COMMITTED, operation=id), oldest_copy=pin.generation, move_source=step.source)
 
     # After it.
@@ -231,8 +241,15 @@ class Coordinator:
             if (operation := self.operations.get(pin.swap)) is not None:
                 swapped = sorted({*operation.swapped, key})
                 self.operations[pin.swap] = replace(operation, swapped=swapped, kept=operation.kept | progress.kept)
+                if key in progress.kept and any(
+                    step.volume == key and step.keeps_live_copy for step in operation.steps
+                ):
+                    kept = (*pin.kept, _describe_kept(pin.swap, operation, progress.kept[key]))
+                    self.pins[key] = replace(self.pins[key], kept=kept[-_KEPT_MAX:])
 
     def _await_swaps(self, id: str, operation: Operation) -> Operation:
+        if operation.switch is not None and not self.is_switched(operation.switch):
+            return operation
         waiting = sorted({pin.host for pin in self._pins_of(operation).values() if pin.swap == id})
         if any(node in self.progress for node in waiting) and not self._is_older(operation, SWAP_WITHIN_MS):
             return operation
@@ -257,3 +274,16 @@ class Coordinator:
         for key, pin in self._pins_of(operation).items():
             if pin.lock is not None and pin.lock.id == id:
                 self.pins[key] = replace(pin, lock=None)
+
+
+def _describe_kept(id: str, operation: Operation, path: str) -> KeptContent:
+    switch = operation.switch
+    return KeptContent(
+        operation=id,
+        directory=PurePosixPath(path).name,
+        volumes=tuple(step.volume for step in operation.steps if step.generation),
+        stopped_at=operation.stopped_at,
+        generation=operation.generation,
+        release="" if switch is None else switch.replaces,
+        role="" if switch is None else switch.role,
+    )

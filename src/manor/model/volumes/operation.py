@@ -64,6 +64,20 @@ class Step(_Record, frozen=True, kw_only=True):
     lost: bool = False
     empty: bool = False
 
+    @property
+    def keeps_live_copy(self) -> bool:
+        """Whether what it sets aside is the volume's live content. After a move or a loss, that is a stale copy."""
+        return bool(self.generation) and not (self.source or self.lost)
+
+
+class ReleaseSwitch(_Record, frozen=True, kw_only=True):
+    """The release that a role gets together with the new content; see the scheduler's `release_switch.py`."""
+
+    role: str
+    version: str
+    # This release ran, or was being rolled out, when the plan was made. It may be `version` itself.
+    replaces: str
+
 
 class Progress(_Record, frozen=True, kw_only=True):
     stage: int = Milestone.STARTED.value
@@ -80,10 +94,13 @@ class Operation(_Record, frozen=True, kw_only=True):
     # The reason is a phrase such as "a move to b".
     reason: str
     steps: list[Step]
+    switch: ReleaseSwitch | None = None
     # A repeated command finds its operation by this digest.
     request: str = ""
     # This gives, by volume, the time of the backup that becomes its restore point.
     chosen_backups: dict[str, int] = {}
+    # This gives, by volume, the moment that its backup reaches.
+    backup_times: dict[str, int] = {}
     # The records are by volume, and come from its backup.
     mounts: dict[str, MountRecord] = {}
     # The releases are also by volume, and come from its backup; see `Fill`.
@@ -92,6 +109,8 @@ class Operation(_Record, frozen=True, kw_only=True):
     phase_ts: int = 0
     # This is the epoch of the leader that began the phase.
     epoch: int = 0
+    # The leader saw at this time that all services had stopped.
+    stopped_at: int = 0
     # These nodes have stored the decision.
     stored_by: list[str] = []
     # The volumes get this generation. It is part of the decision, so that every leader commits the same one.
@@ -113,6 +132,10 @@ class Operation(_Record, frozen=True, kw_only=True):
     @property
     def volumes(self) -> list[str]:
         return [step.volume for step in self.steps]
+
+    @property
+    def project(self) -> str:
+        return self.volumes[0].partition("/")[0]
 
     @property
     def busy_message(self) -> str:

@@ -103,6 +103,24 @@ class Fill(_Record, frozen=True, kw_only=True):
     generation: int  # that it began
     release: str = ""  # whose migrations that content has seen; empty if unknown
     earlier_origins: tuple[int, ...] = ()  # of the latest contents before it, which may be in no backup
+    # The content came from a backup that reaches this moment. It is 0 for any other source.
+    backup_time: int = 0
+
+
+class KeptContent(_Record, frozen=True, kw_only=True):
+    """What a restore or load has replaced. Its node keeps that until a user deletes it."""
+
+    operation: str
+    # This is its name in `.replaced/`.
+    directory: str
+    # The operation replaced all these volumes in one swap, so they must return together.
+    volumes: tuple[str, ...]
+    # Its services had stopped by `stopped_at`, and the next content began with `generation`.
+    stopped_at: int
+    generation: int
+    # If the operation also set the release of a role, these are the release before it and that role.
+    release: str = ""
+    role: str = ""
 
 
 class VolumePin(_Record, frozen=True, kw_only=True):
@@ -134,6 +152,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     restored: bool = False  # an operator has put data into it
     restore_point: RestorePoint | None = None
     fill: Fill | None = None
+    kept: tuple[KeptContent, ...] = ()  # the latest ones, oldest first
     off_site: OffSiteBackup | None = None
     continuous: ContinuousBackup | None = None
     is_repository_local: bool = False  # those two are in a directory on its node's own disk

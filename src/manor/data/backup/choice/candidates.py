@@ -14,6 +14,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Final
+
+from msgspec.structs import replace
 
 from manor.data.backup import history
 from manor.data.backup.continuous import moments
@@ -23,11 +26,24 @@ from manor.data.backup.sets import FILES
 from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, LaterFiles, ReplayedBase
 from manor.model.volumes.pin import RestorePoint, VolumePin
 
+# A stream's node notes this long before the leader, at most, that a server has stopped.
+_STOP_SEEN_WITHIN_MS: Final = 3_000
+
 
 def continuous_candidates(listing: Listing, at: int | None, pins: Mapping[str, VolumePin]) -> list[BackupSnapshot]:
     """Return the increments, and each stream as a backup of the moment."""
     arrivals = {key: pin.arrivals for key, pin in pins.items()}
-    return [*moments.candidates(listing, at), *moments.before_departures(listing, at, arrivals)]
+    reached = [_through_pause(snapshot, at, pins.get(snapshot.volume)) for snapshot in moments.candidates(listing, at)]
+    return [*reached, *moments.before_departures(listing, at, arrivals)]
+
+
+def _through_pause(snapshot: BackupSnapshot, at: int | None, pin: VolumePin | None) -> BackupSnapshot:
+    """Extend a stream to a moment in the pause before a swap. It ends when its server stops, and so lacks nothing."""
+    if at is None or pin is None or not isinstance(snapshot, ReplayedBase) or snapshot.volume_id != pin.id:
+        return snapshot
+    if any(kept.stopped_at - _STOP_SEEN_WITHIN_MS <= snapshot.time < at < kept.generation for kept in pin.kept):
+        return replace(snapshot, time=at, replay=replace(snapshot.replay, moment=at))
+    return snapshot
 
 
 @dataclass(frozen=True, kw_only=True)

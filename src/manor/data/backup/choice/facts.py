@@ -34,6 +34,11 @@ class RestoreRequest:
     node: str | None = None
     scope: Literal["lost", "all"] | None = None
     allow_empty: bool = False
+    # This limits a project to the volumes of these names, which are those of the release that will run on them.
+    volumes: tuple[str, ...] | None = None
+
+    def covers(self, key: str) -> bool:
+        return self.volumes is None or shared_name(key).partition("/")[2] in self.volumes
 
     def target_of(self, key: str) -> str:
         if self.node is not None and key == self.name and node_of_copy(key):

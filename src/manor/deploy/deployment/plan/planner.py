@@ -73,7 +73,9 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
             old = _read_contents(running)
             new = _read_contents(wanted.release)
             _require_volumes_together(state, old, new)
-            services += _daemon_steps(state, old, new)
+            # If the data changes too, all instances are replaced in one pause.
+            ordered = _daemon_steps(state, old, new)
+            services += (msgspec.structs.replace(step, order=None) for step in ordered) if wanted.restored else ordered
             services += _job_steps(old, new, migrates=_goes_forward(state, wanted))
             volumes += _volume_steps(state, running, wanted.release)
             if running:
@@ -93,13 +95,18 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
     return Plan(state.name, release, tuple(services), tuple(volumes), hazards, tuple(guarantees), done_services=done)
 
 
+def daemon_setups(release: ReleaseSpec) -> dict[str, Setup]:
+    """Return what the scheduler would start a release's daemons with, if the release declares its role."""
+    return dict(_read_contents(release).daemons)
+
+
 def _can_compare(state: ProjectState, wanted: Wanted) -> bool:
     """Return whether the node has shown both releases."""
     return bool(wanted.release) and (bool(state.release) or state.version is None)
 
 
 def _goes_forward(state: ProjectState, wanted: Wanted) -> bool:
-    if wanted.rollback_to in state.history:
+    if wanted.rollback_to in state.history or wanted.restored:
         return False
     return wanted.rollback_to is None or version_key(wanted.rollback_to) > version_key(state.version or "")
 

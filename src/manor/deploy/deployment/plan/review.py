@@ -14,7 +14,7 @@ from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.options import ChangeOptions
 from manor.deploy.deployment.plan.release_diff import describe_uploads
 from manor.deploy.deployment.plan.requests import Change
-from manor.deploy.deployment.plan.steps import Plan
+from manor.deploy.deployment.plan.steps import Action, Plan
 from manor.deploy.deployment.queries import fetch_roles
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.session import Session
@@ -32,10 +32,14 @@ def present_plans(
     for plan in plans:
         review.report(hazards_of(plan.project, [hazard.message for hazard in plan.hazards]))
     for change, plan in zip(changes, plans, strict=True):
+        if change.role.failed_versions and change.wanted.release and not change.wanted.restored:
+            from manor.deploy.deployment.plan.rolled_back import check_rolled_back
+
+            review.report(check_rolled_back(session.connection, change, plan))
         if plan.is_empty and change.wanted.rollback_to is not None:
             show_row(session.display, plan.project, f"{change.wanted.rollback_to} is the current release already")
-        elif change.wanted.rollback_to is not None:
-            _show_schema_change(session, plan.project, change.wanted.rollback_to)
+        elif change.wanted.rollback_to is not None and not change.wanted.restored:
+            _show_schema_change(session, plan, change.wanted.rollback_to)
         if options.dry_run and change.wanted.leader_checks:
             session.warn(f"{plan.project}: its volumes are unchecked in this dry run; the rollback itself checks them")
     if options.dry_run:
@@ -53,10 +57,13 @@ def hazards_of(project: str, messages: Sequence[str]) -> list[Finding]:
     return [Finding(Severity.HAZARD, visible(message), project) for message in messages]
 
 
-def _show_schema_change(session: Session, project: str, target: str) -> None:
+def _show_schema_change(session: Session, plan: Plan, target: str) -> None:
     from manor.deploy.deployment.plan.schema_change import describe_schema_since
 
-    if line := describe_schema_since(session.connection, project, target):
+    if jobs := plan.services_to(Action.RUN_JOB):
+        names = ", ".join(f"`{job}`" for job in jobs)
+        session.warn(visible(f"{plan.project}: {target} is a newer release, so this runs its migration {names}"))
+    elif line := describe_schema_since(session.connection, plan.project, target):
         session.note(visible(line))
 
 

@@ -50,7 +50,8 @@ def describe_leftover_migration(agent: Client, project: str, restored: str) -> s
         return None
     now = _observe(agent, project, state.data_check.latest.id, _OBSERVED_AFTERWARDS_WITHIN_S)
     if describe_schema_change(left, now):
-        remedy = f"If {restored} fails, deploy a fix for the migrated data, or see `manor backup restore --before`."
+        with_data = f"`manor rollback -p {project} {restored} --with-data`"
+        remedy = f"If {restored} fails, deploy a fix for the migrated data, or see {with_data}."
         return f"{_compare(project, restored, left, now)}. {remedy}"
     return _compare(project, restored, left, now) if now.unobserved and not left.unobserved else None
 

@@ -107,7 +107,7 @@ def _able_nodes(role: RoleRound, command: str, slot: str, host: str | None = Non
     allowed = role.nodes.values() if host is None else filter(None, [role.nodes.get(host)])
     able = [node for node in allowed if _is_able(node, role, setup.image)]
     able = [node for node in able if node.container_format >= role.container_format(slot)]
-    location = locate(role, setup)
+    location = locate(role, command, setup)
     if location is not None:
         return [node for node in able if node.host == location.host]
     homes = home_nodes(role, command)
@@ -191,7 +191,7 @@ def why_not_startable(role: RoleRound, command: str, slot: str) -> str:
     setup = role.state.slots[slot].commands.get(command)
     if setup is None:
         return f"version {role.state.slots[slot].version} has no command `{command}`"
-    location = locate(role, setup)
+    location = locate(role, command, setup)
     if location is None:
         homes = home_nodes(role, command)
         return f"{describe_homes(homes)}, which cannot start it" if homes else "no active node has its image"

@@ -36,6 +36,7 @@ from manor.model.versions import version_key
 from manor.verwalter.scheduler.roles import backups, database_stores, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.data_checks import request_observation
 from manor.verwalter.scheduler.roles.migrations import unmigrated_volumes
+from manor.verwalter.scheduler.roles.release_switch import running_switch
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
 
 
@@ -69,6 +70,9 @@ class Overtaken(ActionRefused):
 
 def apply(role: RoleRound, action: actions.Action) -> str:
     """Change the role's state, and return the text for the response and the change log. Raises ActionRefused."""
+    changes_slots = isinstance(action, actions.VersionChange | actions.Restart | actions.Migrate | actions.Remove)
+    if changes_slots and (operation := running_switch(role)) is not None:
+        raise ActionRefused(operation.busy_message)
     warnings = _check_hazards(role, action) if isinstance(action, actions.VersionChange) else []
     text = HANDLERS[type(action)](role, action)
     if isinstance(action, actions.StartUpdate | actions.ForceVersion | actions.Rollback) and action.allow_empty:
@@ -275,9 +279,8 @@ def _skip_steps(role: RoleRound) -> None:
 
 
 def _require_images(role: RoleRound, version: str) -> None:
-    for setup in role.new_slot(version).daemons.values():
-        if not any(not node.reported or node.has_image(role.sandbox, setup.image) for node in role.nodes.values()):
-            raise ActionRefused(f"no node has the image {setup.image} of {version} any more; deploy that code again")
+    if missing := slots.find_missing_image(role, version):
+        raise ActionRefused(missing)
 
 
 def _proceed(role: RoleRound, _action: actions.Proceed) -> str:

@@ -7,7 +7,6 @@ linked by `with` roll back together. The history of versions is kept by `slots.p
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from manor.model.responses import Phase
 from manor.model.role_state import AdvancingUpdate, Failure, as_reverting
@@ -19,8 +18,6 @@ from manor.model.updates.states import clear_fault
 from manor.verwalter.scheduler.roles import jobs, slots
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
-
-_BY_OPERATOR: Final = "rolled back by an operator"
 
 
 def rollback_target(role: RoleRound) -> str | None:
@@ -39,7 +36,7 @@ def rollback_target(role: RoleRound) -> str | None:
 def roll_back(role: RoleRound) -> None:
     """Roll back at an operator's request. Repeating it while it is under way changes nothing."""
     if role.state.update is not None and not role.state.update.rollback and role.state.never_came_up:
-        slots.force_kept_update(role, role.state.update, _BY_OPERATOR)
+        slots.force_kept_update(role, role.state.update, slots.BY_OPERATOR)
     update = role.state.update
     if update is not None and not (update.rollback and update.phase is Phase.SWITCHED):
         if update.phase is not Phase.REVERTING and not update.rollback:
@@ -79,7 +76,7 @@ def _return_to(role: RoleRound, version: str, failure: Failure | None = None) ->
     if (update := role.state.update) is not None:
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
         update.rollback, update.step = True, len(role.declaration.steps)
-        by_operator = Failure(ts=role.now, reason=_BY_OPERATOR, manual=True)
+        by_operator = Failure(ts=role.now, reason=slots.BY_OPERATOR, manual=True)
         if not role.state.never_came_up:
             slots.reject(role, role.state.version, failure or by_operator)
 
@@ -171,7 +168,7 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
         cannot_start = any_cannot_start(role, update.target)
         failure = Failure(
             ts=role.now,
-            reason=why or _BY_OPERATOR,
+            reason=why or slots.BY_OPERATOR,
             entries=list(entries),
             manual=not why,
             cannot_start=cannot_start,

@@ -48,6 +48,7 @@ from manor.verwalter.scheduler.roles import (
     jobs,
     operator_actions,
     receipts,
+    release_switch,
     rollout,
     slots,
     volume_actions,
@@ -267,6 +268,7 @@ class _Round:
             from_release=from_release, pins=self.cluster.volumes, members=self.members, up_to_date=self.up_to_date,
             awaits_majority=self.input.partition.minority_allowed is False,
             deleted_volumes=self.cluster.deleted_volumes, previous_schedule=self.newest,
+            operations=self.cluster.volume_operations,
         )  # fmt: skip
         role.state.clock_shift_ms = self.cluster.clock_shift_ms
         if role.state.removed is not None:
@@ -378,7 +380,13 @@ class _Round:
 
     def _coordinator(self) -> Coordinator:
         return volume_operations.make_coordinator(
-            self.cluster, self.nodes, self.up_to_date, members=self.members, now=self.now, epoch=self.input.epoch
+            self.cluster,
+            self.nodes,
+            self.rounds,
+            self.up_to_date,
+            members=self.members,
+            now=self.now,
+            epoch=self.input.epoch,
         )
 
     def _volume_actions(self) -> volume_actions.VolumeActions:
@@ -409,6 +417,7 @@ class _Round:
         graph = {name: role.declaration.with_ for name, role in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
+            release_switch.switch_if_committed,
             backups.advance,
             jobs.forget_ended,
             auto_update.follow_policy,

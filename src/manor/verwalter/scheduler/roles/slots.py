@@ -27,6 +27,7 @@ from manor.model.versions import version_key
 # How many versions can be rolled back, one after another.
 HISTORY_MAX: Final = 50
 _FAILURES_KEPT: Final = 20
+BY_OPERATOR: Final = "rolled back by an operator"
 
 
 def begin(
@@ -147,6 +148,14 @@ def activate(role: RoleRound, slot: str, *, auto: bool) -> None:
         _record(role, state.slots[slot].version, auto=auto)
 
 
+def find_missing_image(role: RoleRound, version: str) -> str | None:
+    """Return why a version cannot be started again, if no node has one of its images."""
+    for setup in role.new_slot(version).daemons.values():
+        if not any(not node.reported or node.has_image(role.sandbox, setup.image) for node in role.nodes.values()):
+            return f"no node has the image {setup.image} of {version} any more; deploy that code again"
+    return None
+
+
 def _fill(role: RoleRound, slot: str, version: str, *, restart: Container[str]) -> None:
     """Put a version into the free slot."""
     state = role.state
@@ -204,7 +213,7 @@ def _record(role: RoleRound, version: str, *, auto: bool) -> None:
     is_downgrade = version in stack or (not is_manual(role) and version_key(version) < version_key(state.version))
     if is_downgrade and not auto and state.version not in state.failed:
         # Otherwise `latest` or a pin would start that version again.
-        reject(role, state.version, Failure(ts=role.now, reason="rolled back by an operator", manual=True))
+        reject(role, state.version, Failure(ts=role.now, reason=BY_OPERATOR, manual=True))
     if version in stack:
         del stack[stack.index(version) :]
     elif (not state.unproven or state.came_up_ts is not None) and state.version not in state.failed:

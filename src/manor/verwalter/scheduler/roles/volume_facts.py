@@ -13,8 +13,10 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.volume_groups import setups_of, unshared_volumes, volume_groups, why_cannot_run
 from manor.model.volumes.node_copies import shared_name
+from manor.model.volumes.pin import VolumePin
 from manor.model.volumes.policy.facts import RoleFacts, Service, WantedReplication
 from manor.model.volumes.replication import Stage
+from manor.verwalter.scheduler.roles.release_switch import held_services
 from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes
 
 
@@ -38,7 +40,7 @@ def role_facts(role: RoleRound) -> RoleFacts:
         },
         is_updating=role.state.update is not None,
         starting={prefix + name for name in new if _is_starting_on(role, name)},
-        not_stopped={prefix + name for name, pin in pins.items() if pin.lock and _is_in_use(role, name, pin.host)},
+        not_stopped={prefix + name for name, pin in pins.items() if _awaits_stop(role, name, pin)},
     )
 
 
@@ -65,6 +67,19 @@ def _is_starting_on(role: RoleRound, volume: str) -> bool:
         for slot, content in state.slots.items()
         for daemon, setup in content.daemons.items()
     )
+
+
+def _awaits_stop(role: RoleRound, volume: str, pin: VolumePin) -> bool:
+    """Return whether the volume is locked, and a service still runs that the lock has to stop."""
+    if pin.lock is None:
+        return False
+    return _is_in_use(role, volume, pin.host) or any(_runs(role, name) for name in held_services(role, pin.lock.id))
+
+
+def _runs(role: RoleRound, service: str) -> bool:
+    if service in jobs_holding_volumes(role) or role.state.place.get(service):
+        return True
+    return any(role.lingering(service, slot) for slot in ("a", "b"))
 
 
 def _is_in_use(role: RoleRound, volume: str, host: str) -> bool:

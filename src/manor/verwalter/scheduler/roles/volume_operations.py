@@ -6,6 +6,7 @@ An action changes no data: a node works only on the order that root has given it
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import Final
 
 from manor.model.cluster_actions import OperationAction, StartVolumeOperation
@@ -16,6 +17,7 @@ from manor.model.volumes.coordinator import Coordinator
 from manor.model.volumes.operation import Milestone, Operation, Phase, Progress, running_on
 from manor.model.volumes.pin import VolumePin
 from manor.model.volumes.policy.copies import held_by, status_of
+from manor.verwalter.scheduler.roles import release_switch
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 
 _WHILE_COPYING_MS: Final = 10_000  # a node's report starts a round earlier
@@ -23,7 +25,14 @@ _WHILE_SWITCHING_MS: Final = 250
 
 
 def make_coordinator(
-    cluster: ClusterState, nodes: Mapping[str, Node], up_to_date: Collection[str], *, members: int, now: int, epoch: int
+    cluster: ClusterState,
+    nodes: Mapping[str, Node],
+    roles: Mapping[str, RoleRound],
+    up_to_date: Collection[str],
+    *,
+    members: int,
+    now: int,
+    epoch: int,
 ) -> Coordinator:
     def is_lost(key: str) -> bool:
         """Return whether a plan that took the volume for lost still holds. A missing report does not refute it."""
@@ -41,6 +50,8 @@ def make_coordinator(
         members=members,
         is_lost=is_lost,
         resumed=_resumed_swaps(cluster.volumes, nodes),
+        find_switch_obstacle=partial(release_switch.find_obstacle, roles),
+        is_switched=partial(release_switch.is_switched, roles),
     )
 
 
@@ -76,13 +87,15 @@ def _start(coordinator: Coordinator, id: str, operation: Operation, roles: Colle
     if id not in coordinator.operations:
         require_idle(operation.volumes, coordinator.operations)
         _require_no_migration(operation, roles)
+        if operation.switch is not None and (obstacle := coordinator.find_switch_obstacle(operation.switch)):
+            raise ActionRefused(obstacle)
         coordinator.submit(id, operation)
     return f"{', '.join(operation.volumes)}: {operation.reason} has begun"
 
 
 def _require_no_migration(operation: Operation, roles: Collection[RoleRound]) -> None:
     """Refuse to replace live data under a migration that runs or is retried. It could damage the new data too."""
-    replaced = [step.volume for step in operation.steps if step.generation and not (step.source or step.lost)]
+    replaced = [step.volume for step in operation.steps if step.keeps_live_copy]
     sandboxes = {volume.partition("/")[0] for volume in replaced}
     for role in roles:
         if role.sandbox not in sandboxes:

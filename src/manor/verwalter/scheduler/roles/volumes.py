@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -21,21 +22,35 @@ from manor.model.volumes.pin import VolumePin
 from manor.model.volumes.policy import placement
 from manor.model.volumes.policy.copies import stale_holders
 from manor.verwalter.scheduler.roles.placement import Location
+from manor.verwalter.scheduler.roles.release_switch import held_services, running_switch
 
 
-def locate(role: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
-    """Return where a daemon or command must run because of its volumes; None if it may run anywhere."""
-    return _locate(role, setup, lambda pin: is_daemon and _lock_awaits_job(role, pin))
+def locate(role: RoleRound, command: str, setup: Setup) -> Location | None:
+    """Return where a command must run because of its volumes; None if it may run anywhere."""
+    return _find_hold(role, command, lambda _: False) or _locate(role, setup, lambda _: False)
 
 
 def locate_daemon(role: RoleRound, daemon: str, slot: str) -> Location | None:
     """Like `locate`, but under a lock the daemon serves until those that depend on it have stopped."""
-    is_placed = bool(role.placed(daemon, slot))
+    is_lock_deferred = partial(_is_lock_deferred, role, daemon, slot)
+    setup = role.state.slots[slot].daemons.get(daemon)
+    return _find_hold(role, daemon, is_lock_deferred) or _locate(role, setup, is_lock_deferred)
 
-    def is_lock_deferred(pin: VolumePin) -> bool:
-        return _lock_awaits_job(role, pin) or (is_placed and _lock_awaits_dependent(role, pin, daemon))
 
-    return _locate(role, role.state.slots[slot].daemons.get(daemon), is_lock_deferred)
+def _is_lock_deferred(role: RoleRound, daemon: str, slot: str, pin: VolumePin) -> bool:
+    return _lock_awaits_job(role, pin) or (
+        bool(role.placed(daemon, slot)) and _lock_awaits_dependent(role, pin, daemon)
+    )
+
+
+def _find_hold(role: RoleRound, service: str, is_lock_deferred: Callable[[VolumePin], bool]) -> Location | None:
+    """Return why a service must not run anywhere while the role's release changes together with its data."""
+    operation = running_switch(role)
+    for key in operation.volumes if operation is not None else ():
+        pin = role.pins.get(key)
+        if pin and pin.lock and service in held_services(role, pin.lock.id) and not is_lock_deferred(pin):
+            return _unavailable(role, key.partition("/")[2], is_lock_deferred)
+    return None
 
 
 def _locate(role: RoleRound, setup: Setup | None, is_lock_deferred: Callable[[VolumePin], bool]) -> Location | None:
@@ -72,6 +87,8 @@ def _unavailable(role: RoleRound, name: str, is_lock_deferred: Callable[[VolumeP
 
 def find_busy_copies(role: RoleRound, daemon: str) -> dict[str, Location]:
     """Return why a `per-node` daemon must not run on some nodes now: a restore, load or save has its copy there."""
+    if (hold := _find_hold(role, daemon, partial(_is_lock_deferred, role, daemon, role.state.slot))) is not None:
+        return dict.fromkeys(role.hosts[daemon], hold)
     setups = [setup for name, setup in setups_of(role) if name == daemon]
     names = {name for setup in setups for name in (*setup.volumes, *setup.shipped_volumes)}
     busy = {}
@@ -115,7 +132,7 @@ def _awaited_by_lock(role: RoleRound, pin: VolumePin) -> set[str]:
     if pin.lock is None or pin.lock.stopped:
         return set()
     locked = {key for key, other in role.pins.items() if other.lock is not None and other.lock.id == pin.lock.id}
-    return {
+    return held_services(role, pin.lock.id) | {
         name
         for name, setup in setups_of(role)
         if any(f"{role.sandbox}/{volume}" in locked for volume in binding_volumes(role, setup))

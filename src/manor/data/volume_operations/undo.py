@@ -1,0 +1,116 @@
+"""Undo a restore or a rollback with data: put back what the nodes have kept of all its volumes, in one swap."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from manor.config.errors import ManorError, NotFound
+from manor.data.backup.choice.facts import is_selected
+from manor.data.backup.history import format_time
+from manor.data.transfer.order import Content
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.lookup import fetch_inventory, live_node
+from manor.data.volume_operations.target_release import TargetRelease
+from manor.data.volume_operations.verify import verify_operation
+from manor.model.schedule_parts import Schedule
+from manor.model.views.migrations import has_run_since, migration_hazards, migration_warnings
+from manor.model.volumes.operation import Operation, Step
+from manor.model.volumes.pin import KeptContent, VolumePin
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UndoPlan:
+    operation: Operation
+    kept: Mapping[str, KeptContent]
+    release: TargetRelease | None = None
+    warnings: Sequence[str] = ()
+    hazards: Sequence[str] = ()
+
+    def describe(self) -> list[str]:
+        lines = []
+        for step in self.operation.steps:
+            since = format_time(self.kept[step.volume].generation)
+            lines += [
+                f"{step.volume} on {step.target}",
+                f"  from:     the content that was replaced at {since}",
+                f"  replaces: the live copy on {step.target}; all writes since then are given up",
+            ]
+        if (switch := self.operation.switch) is not None and switch.version != switch.replaces:
+            lines.append(f"{switch.role}: {switch.version} replaces {switch.replaces} in the same pause")
+        return lines
+
+
+def find_kept(pins: Mapping[str, VolumePin], project: str, id: str) -> dict[str, KeptContent]:
+    """Return what an operation has replaced, by volume. Raises ManorError unless that is known of all its volumes."""
+    own = {key: pin for key, pin in sorted(pins.items()) if is_selected(key, project)}
+    found = {key: kept for key, pin in own.items() for kept in pin.kept if kept.operation == id}
+    if not found:
+        times = {kept.operation: kept.generation for pin in own.values() for kept in pin.kept}
+        known = ", ".join(f"{other} of {format_time(times[other])}" for other in sorted(times, key=times.__getitem__))
+        remedy = f"it has {known}" if known else "use --at"
+        raise NotFound(f"`{project}` has no restore `{id}` to undo; {remedy}")
+    if missing := sorted({key for kept in found.values() for key in kept.volumes} - found.keys()):
+        raise ManorError(
+            f"the earlier content of {missing[0]} is not kept, so the other volumes would not match it; use --at"
+        )
+    return found
+
+
+def resume_undo(access: VolumeAccess, id: str) -> Operation | None:
+    """Follow and verify the same request of an interrupted command, if that is still running. Raises ManorError."""
+    operation = access.operations.resume(_request(id))
+    if operation is not None:
+        verify_operation(access, operation, accepts_doubt=True)
+    return operation
+
+
+def _request(id: str) -> str:
+    return f"undo {id}"
+
+
+def plan_undo(access: VolumeAccess, project: str, id: str) -> UndoPlan:
+    """Return the plan, and change nothing. Raises ManorError."""
+    inventory = fetch_inventory(access)
+    schedule = access.schedule()
+    pins = schedule.all_pins
+    kept = find_kept(pins, project, id)
+    access.operations.require_idle(kept)
+    steps = [
+        Step(volume=key, target=live_node(inventory, inventory.volumes[key]), generation=pins[key].generation)
+        for key in kept
+    ]
+    access.operations.require_participants(steps)
+    first = next(iter(kept.values()))
+    releases = {key: _release_of_kept(schedule, key, first) for key in kept}
+    operation = Operation(reason="the undoing of a restore", steps=steps, request=_request(id), releases=releases)
+    if not first.release:
+        warnings, hazards = migration_warnings(schedule, releases), migration_hazards(schedule, releases)
+        return UndoPlan(operation=operation, kept=kept, warnings=warnings, hazards=hazards)
+    release = TargetRelease.fetch(access.connection, first.role, first.release)
+    hazards = []
+    running = release.switch.replaces
+    if running != first.release and not _is_last_change(schedule, first):
+        hazards.append(f"{running} has come into force since that rollback, and {first.release} would replace it too")
+    return UndoPlan(operation=release.attach_to(operation, "a return"), kept=kept, release=release, hazards=hazards)
+
+
+def _is_last_change(schedule: Schedule, kept: KeptContent) -> bool:
+    """Return whether the role still has the release that the operation gave it."""
+    state = schedule.partial_state_of(kept.role)
+    return state.update is None and state.version_ts <= kept.generation
+
+
+def _release_of_kept(schedule: Schedule, key: str, kept: KeptContent) -> str:
+    """Return the running release if none has come since the content was replaced, and otherwise nothing."""
+    versions = {role.version for role in schedule.roles.values() if role.is_deployed and is_selected(key, role.sandbox)}
+    return (versions.pop() or "") if len(versions) == 1 and has_run_since(schedule, key, kept.generation) else ""
+
+
+def run_undo(access: VolumeAccess, plan: UndoPlan) -> Operation:
+    """Replace the volumes, and wait for their services. Raises ManorError."""
+    contents = {key: Content(kept=kept.directory) for key, kept in plan.kept.items()}
+    operation = access.operations.run(plan.operation, contents, None if plan.release is None else plan.release.daemons)
+    # This content has served before, so a layout that differs from the present one is no mistake.
+    verify_operation(access, operation, accepts_doubt=True)
+    return operation
