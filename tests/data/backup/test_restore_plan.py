@@ -23,7 +23,7 @@ from manor.data.volume_operations import restore
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
-from manor.model.volumes.pin import RestorePoint, VolumePin
+from manor.model.volumes.pin import Fill, RestorePoint, VolumePin
 from manor.model.volumes.space import Space, available_bytes, require_space
 from manor.model.volumes.transitions import Event, begin_generation
 from manor.verwalter.backup_files import expire_files, record_volume_id
@@ -402,3 +402,11 @@ def test_going_back_to_another_clusters_backup_settles_the_cluster_but_not_the_c
     result = plan(facts(snapshots, {DATA: set_back}), at=6 * HOUR)
     [hazard] = result.hazards
     assert result.steps[0].snapshot.id == "a2" and "the clock of b was wrong" in hazard
+
+
+@pytest.mark.parametrize(("restored_hour", "is_asked"), [(5, False), (4, True)])
+def test_a_move_is_finished_once_the_old_clusters_last_backup_was_restored(restored_hour, is_asked):
+    moved = replace(pin("b", 6), fill=Fill(generation=6 * HOUR, backup_time=restored_hour * HOUR))
+    snapshots = [taken(5, cluster="old"), taken(7, moved, since=6 * HOUR, restored=True)]
+    hazards = plan(facts(snapshots, {DATA: moved})).hazards
+    assert ["if you are moving" in hazard for hazard in hazards] == [True] * is_asked

@@ -234,3 +234,12 @@ def test_a_load_counts_even_if_its_lock_has_just_expired(play):
     assert Schedule(play.schedule).pins[KEY].lock is None
     volume_action(play, "unlock_volume", filled="yes")
     assert Schedule(play.schedule).pins[KEY].earlier_origins == (created, loaded)
+
+
+def test_a_project_with_a_database_is_not_warned_about_its_files():
+    roles = {"site": {"sandbox": "site", "version": "v2", "migrations": ["migrate"], "unmigrated_volumes": ["files"]}}
+    schedule = Schedule({"roles": roles, "state": {"site": {"databases": {"db": "data"}}}})
+    assert migration_warnings(schedule, {KEY: "v2", "site/files": "v1"}) == []
+    assert describe_pending(schedule, ["site/files"]) == ""
+    [warning] = migration_warnings(schedule, {KEY: "v1", "site/files": ""})
+    assert f"the data for {KEY} is from release v1" in warning

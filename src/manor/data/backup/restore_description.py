@@ -35,6 +35,8 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
         source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_moment(moment)}{reach}"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
+    elif is_own and facts.is_unchanged_since(snapshot):
+        replaces = f"the {step.replaces} copy on {facts.pins[step.volume].host}, which is the same"
     else:
         replaces = f"the {step.replaces} copy on {facts.pins[step.volume].host}; {loss}"
     fit = "unknown" if space is None else f"needs {format_size(space.needed)}, {format_size(space.available)} available"

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
 from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest
-from manor.data.backup.snapshots import BackupSnapshot, ReplayedBase
-from manor.model.views.events import Period
-from manor.model.volumes.pin import VolumePin
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, ReplayedBase
+from manor.model.views.events import sole_release
 
 
 def chosen_backups(plan: RestorePlan, request: RestoreRequest, facts: ClusterFacts) -> dict[str, int]:
@@ -33,27 +30,33 @@ def restored_releases(plan: RestorePlan, facts: ClusterFacts) -> dict[str, str]:
     for step in plan.steps:
         snapshot = step.snapshot
         if snapshot is not None and (snapshot.volume, snapshot.cluster) == (step.volume, facts.id):
-            releases[step.volume] = release_of(snapshot, facts.periods, facts.pins.get(step.volume))
+            releases[step.volume] = _release_of(snapshot, facts)
         else:
             releases[step.volume] = ""
     return releases
 
 
-def release_of(snapshot: BackupSnapshot, periods: Mapping[str, Sequence[Period]], pin: VolumePin | None) -> str:
-    """Return the release whose migrations a replay's data has seen; nothing if an update was under way."""
-    if not isinstance(snapshot, ReplayedBase):
+def _release_of(snapshot: BackupSnapshot, facts: ClusterFacts) -> str:
+    """Return the release whose migrations a backup's data has seen; nothing if an update was under way.
+
+    A snapshot names the release at its own time, but a continuous backup reaches a later moment.
+    """
+    if isinstance(snapshot, ReplayedBase):
+        taken_at, moment = snapshot.replay.base_time, snapshot.time
+    elif facts.is_unchanged_since(snapshot):
+        taken_at, moment = snapshot.time, facts.now
+    elif isinstance(snapshot, CompletedFiles):
+        taken_at, moment = snapshot.time, snapshot.reaches
+    else:
         return snapshot.release
-    running = [
-        (version, period)
-        for version, own in periods.items()
-        for period in own
-        if period.since <= snapshot.time and (period.until is None or snapshot.time < period.until)
-    ]
-    if len(running) != 1:
+    running = sole_release(facts.periods, moment)
+    if running is None:
         return ""
-    [(version, period)] = running
-    if period.since > snapshot.replay.base_time:
+    version, period = running
+    # The release has come after the snapshot, or after the volume got this content, so it has migrated that.
+    if period.since > taken_at or (snapshot.restored and 0 < snapshot.origin < period.since):
         return version
     # A base that was taken during a migration names no release. Nor does one of loaded data.
+    pin = facts.pins.get(snapshot.volume)
     is_original = pin is not None and (pin.fill is None or pin.fill.generation > snapshot.generation)
     return snapshot.release or (version if is_original and not snapshot.restored else "")

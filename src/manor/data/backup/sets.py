@@ -14,6 +14,7 @@ from typing import Final
 from manor.data.backup.history import format_time
 from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles
 from manor.model.schedule_parts import Schedule
+from manor.model.views.migrations import known_databases
 
 # This is the backup method of a volume without a database.
 FILES: Final = "live"
@@ -24,13 +25,10 @@ def scheduled_set(due_at: int) -> str:
 
 
 def database_volumes(schedule: Schedule) -> set[str]:
-    """Return the backed-up volumes on which a node has seen a server run, or whose last backup has found a database."""
+    """Return the volumes that have a database, exist and get backups."""
     pins = schedule.all_pins
-    found = {key for key, pin in pins.items() if pin.off_site is not None and pin.off_site.has_database}
-    for name, role in schedule.roles.items():
-        volumes = schedule.partial_state_of(name).databases
-        found.update(f"{role.sandbox}/{volume}" for volume in volumes.values())
-    return {key for key in found - schedule.excluded_volumes if key in pins and pins[key].exists}
+    backed_up = known_databases(schedule) - schedule.excluded_volumes
+    return {key for key in backed_up if key in pins and pins[key].exists}
 
 
 def complete_sets(

@@ -25,6 +25,22 @@ def release_of_data(schedule: Schedule, key: str) -> str:
     return "" if awaits_first_migrations else role.version or ""
 
 
+def known_databases(schedule: Schedule) -> set[str]:
+    """Return the volumes on which a node has seen a server run, or whose last backup has found a database."""
+    found = {key for key, pin in schedule.all_pins.items() if pin.off_site is not None and pin.off_site.has_database}
+    for name, role in schedule.roles.items():
+        volumes = schedule.partial_state_of(name).databases
+        found.update(f"{role.sandbox}/{volume}" for volume in volumes.values())
+    return found
+
+
+def _with_schema(schedule: Schedule, keys: Iterable[str]) -> list[str]:
+    """Return the volumes that a migration is about: those with a database, or all if their project has none known."""
+    databases = known_databases(schedule)
+    projects = {key.partition("/")[0] for key in databases}
+    return [key for key in keys if key in databases or key.partition("/")[0] not in projects]
+
+
 def has_run_since(schedule: Schedule, key: str, time: int) -> bool:
     """Return whether the releases that use a volume were the running ones at that time already."""
     return all(0 < schedule.partial_state_of(name).version_ts <= time for name in _roles_sharing(schedule, [key]))
@@ -55,7 +71,7 @@ def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[
     for project, role in _roles_sharing(schedule, releases).items():
         if _kept_release(schedule, project) is not None:
             continue
-        own = {key: release for key, release in releases.items() if key.startswith(f"{role.sandbox}/")}
+        own = {key: releases[key] for key in _with_schema(schedule, releases) if key.startswith(f"{role.sandbox}/")}
         doubtful = {key: release for key, release in own.items() if release != role.version}
         completed = _completed_services(schedule, project)
         if not doubtful or not (role.migrations or completed):
@@ -75,7 +91,7 @@ def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[
 
 def describe_pending(schedule: Schedule, keys: Collection[str]) -> str:
     """Return how to migrate these volumes, as the continuation of an error message. Nothing if there is no need."""
-    names = {key.partition("/")[2] for key in keys}
+    names = {key.partition("/")[2] for key in _with_schema(schedule, keys)}
     for project, role in _roles_sharing(schedule, keys).items():
         if names.intersection(role.unmigrated_volumes):
             return f"; the data may lack a migration: `manor deploy` of {project} runs {_quoted(role.migrations)}"

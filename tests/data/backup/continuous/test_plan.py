@@ -538,3 +538,21 @@ def test_a_project_is_never_put_together_from_two_clusters():
 def test_increments_must_reach_a_scheduled_backup_of_the_database(hour, is_hazard):
     cluster = facts([taken(10, set_id="alone")], {}, continuous=Listing(increments=[increment(hour)]))
     assert ["shop/data reaches" in hazard for hazard in plan(cluster).hazards] == [True] * is_hazard
+
+
+def test_data_from_a_recovery_is_of_the_release_that_was_deployed_on_it():
+    recovered = replace(pin(), restored=True, fill=Fill(generation=HOUR))
+    stream = streamed("s", 5, 20, recovered)
+    stream.bases[0] = replace(stream.bases[0], release="", restored=True)
+    cluster = facts([], {DATA: recovered}, continuous=stream, periods={"v1": [Period(since=2 * HOUR)]})
+    assert restored_releases(plan(cluster, at=8 * HOUR), cluster) == {DATA: "v1"}
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_files_are_of_the_release_at_the_moment_and_lose_nothing_if_they_are_unchanged(has_changed):
+    increments = [replace(increment(2), release="v1"), *[increment(20)] * has_changed]
+    periods = {"v1": [Period(since=HOUR, until=11 * HOUR)], "v2": [Period(since=10 * HOUR)]}
+    cluster = facts([], {MEDIA: pin()}, continuous=Listing(increments=increments), periods=periods, current=[MEDIA])
+    result = plan(cluster, at=12 * HOUR)
+    assert restored_releases(result, cluster) == {MEDIA: "v2"}
+    assert ("are given up" in describe_step(result.steps[0], cluster, None)) == has_changed

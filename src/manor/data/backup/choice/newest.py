@@ -44,7 +44,7 @@ def find_newest(
         warnings.append(f"this backup is from before {chosen.volume} was deleted and created again")
     hazards = []
     if chosen is not None and at is None and source == cluster:
-        hazards += _describe_previous_cluster(valid, chosen, now)
+        hazards += _describe_previous_cluster(valid, chosen, pin, now)
     if chosen is not None and chosen.is_misdated(now):
         # The order proves which backup is the newest, but not which one has a given time.
         by_order = f"{_describe_date(chosen)}; it is chosen by the order in which the backups were taken"
@@ -97,14 +97,18 @@ def _refuse_unordered(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapsho
         )
 
 
-def _describe_previous_cluster(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> list[str]:
-    """Return a hazard that names another cluster's recent last backup.
+def _describe_previous_cluster(
+    snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, pin: VolumePin | None, now: int
+) -> list[str]:
+    """Return a hazard that names another cluster's recent last backup, unless the volume was restored from that.
 
-    Times cannot tell whether this cluster has got it: it may have been uploading during a rehearsal's restore.
+    The time of that restore cannot tell: the backup may have been uploading during a rehearsal's restore.
     """
     others = [snapshot for snapshot in snapshots if snapshot.cluster != chosen.cluster]
     last = max(others, key=lambda snapshot: snapshot.time, default=None)
     if last is None or last.time > chosen.time or now - last.time >= RECOVERY_WITHIN_MS:
+        return []
+    if pin is not None and pin.fill is not None and pin.fill.backup_time >= last.time:
         return []
     return [
         f"{short_id(chosen)} is this cluster's own backup of {chosen.volume}; if you are moving from another cluster,"
