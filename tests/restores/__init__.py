@@ -2,6 +2,7 @@
 
     make restores SEED=1 RESTORES=200 NODES=3    as root; without NODES, an even seed has one node and an odd one three
     make restores MINUTES=20 ARGS=--keep-going   counts wrong restores, and does not stop at the first
+    make restores RESTORES=100 ARGS=--rollbacks  rolls back with data and undoes that; see `rollbacks.py`
 
 Two clients write to PostgreSQL and to uploads all the time, and record when each operation was sent and acknowledged.
 One that was in flight at a moment may be in or out. Two restores follow each fault of `faults.py`, to moments that are

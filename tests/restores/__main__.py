@@ -14,6 +14,8 @@ from manor.config.errors import ManorError
 from manor.host.kernel.files import remove_tree
 from tests.failure_log import record_failure
 from tests.restores import faults
+from tests.restores.rollbacks import RollbackTrial
+from tests.restores.shop import open_shop
 from tests.restores.site import open_site
 from tests.restores.trial import Trial
 
@@ -31,6 +33,7 @@ def parse_options(arguments):
     add("--nodes", type=int, choices=(1, 3), help="default: 1 with an even seed, and 3 with an odd one")
     add("--keep-going", action="store_true", help="go on after a wrong restore")
     add("--directory", type=Path, default=DIRECTORY, help="for the logs; trials that run at once need one each")
+    add("--rollbacks", action="store_true", help="roll back with data and undo that, instead of restoring moments")
     add("--first-release", action="store_true", help="the checkout's manor is 1.0.0, which takes whole seconds")
     options = parser.parse_args(arguments)
     if options.restores is None:
@@ -53,6 +56,8 @@ def main():
     print(f"{command}\nthe running counts and the commands' output are in {directory}", flush=True)
     with exclusive_lock(options.directory):
         remove_tree(directory)
+        if options.rollbacks:
+            return roll_back(directory, options, deadline)
         with open_site(directory, options.nodes, options.seed) as site:
             trial = Trial(site, options.seed, is_first_release=options.first_release)
             try:
@@ -71,6 +76,18 @@ def main():
         print(f"step {step} of `{command}`: {wrong.kind}: {wrong.detail}")
         record_failure(f"step {step} of `{command}`", f"{wrong.kind}: {wrong.detail}")
     return 1 if trial.wrong else 0
+
+
+def roll_back(directory, options, deadline):
+    """Take random steps until the first wrong result, which raises AssertionError."""
+    with open_shop(directory, options.nodes) as shop:
+        trial = RollbackTrial(shop, options.seed)
+        try:
+            while trial.counts["steps"] < options.restores and time.monotonic() < deadline:
+                trial.step()
+        finally:
+            print(trial.describe_counts(), flush=True)
+    return 0
 
 
 def play(trial, node_count, seed):
