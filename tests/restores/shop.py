@@ -23,6 +23,8 @@ from tests.waiting import NODE_ERRORS, wait_until
 
 WITHIN_S = 300
 WEB, API = 8080, 8081
+# Both releases damage the data. Then the migration of the first fails, and the services of the second do.
+FAILING, CRASHING = 901, 902
 # A command prints the phases of an operation in this order, but may miss a short one.
 PHASES = [
     "copying the data",
@@ -37,7 +39,7 @@ COMPOSE = f"""\
 x-client: &client
   image: oci:images/postgres
   entrypoint: [busybox, env]
-  command: [busybox, httpd, -f, -p, "80", -h, /www]
+  command: [sh, -c, '[ "$$CODE" != {CRASHING} ] && exec busybox httpd -f -p 80 -h /www']
   init: true
   restart: always
   tmpfs: [/var/lib/postgresql/data]
@@ -63,11 +65,12 @@ services:
 volumes: {{ uploads: , pgdata: }}
 x-manor: {{ update: {{ watch: "off", max-wait: 2m }} }}
 """
-MIGRATE = b"""
+MIGRATE = f"""
 psql -v ON_ERROR_STOP=1 -c "create table if not exists orders (id int, amount int)" \\
     -c "drop table if exists schema; create table schema as select $CODE as version"
-[ "$CODE" = 1 ] || psql -c "update orders set amount = 0"
-"""
+[ "$CODE" = 1 ] || psql -c "update orders set amount = 0" -c "alter table orders add column since_$CODE int"
+[ "$CODE" != {FAILING} ]
+""".encode()
 ORDER = b"""#!/bin/sh -e
 if [ -d /uploads ]; then
     echo picture > "/uploads/$QUERY_STRING"

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.restores.shop import API, COMPOSE, PHASES, WEB, open_shop, orders_of, printed
+from tests.restores.shop import API, COMPOSE, CRASHING, FAILING, PHASES, WEB, open_shop, orders_of, printed
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -47,6 +47,22 @@ def test_a_release_is_rolled_back_with_its_data_and_that_is_undone(tmp_path):
         shop.deploy(2, "-p", "shop-discarded", "--yes")
         shop.manor(*printed("to open it in another project", rolled_back))
         assert shop.amounts("shop-discarded") == at_v2
+
+
+def test_a_release_that_never_served_is_rolled_back_with_its_data(tmp_path):
+    with open_shop(tmp_path, 1) as shop:
+        before = {shop.order(): 7}
+        shop.deploy(FAILING, "--version", "v2", status=1)
+        assert shop.amounts() == dict.fromkeys(before, 0)
+        assert "v2 was rolled back without its data" in shop.manor("rollback", "--with-data", "--yes", status=1)
+        shop.manor("rollback", "v1", "--with-data", "--yes")
+        assert shop.amounts() == before
+
+        before[shop.order()] = 7
+        assert "`manor rollback -p shop v1 --with-data`" in shop.deploy(CRASHING, "--version", "v3", status=1)
+        shop.manor("rollback", "--with-data", "--yes")
+        assert shop.amounts() == before
+        assert [shop.request(port)[-2:] for port in (WEB, API)] == [("1", "1")] * 2
 
 
 def test_a_dead_node_leaves_one_state_or_the_other(tmp_path):
