@@ -118,7 +118,9 @@ class Node:
 
     def _target_at(self, key: str, path: Path) -> Target:
         sandbox, _, name = shared_name(key).partition("/")
-        return Target(sandbox, name, path, self.schedule(), self.master, node_of_copy(key), self.next_daemons)
+        return Target(
+            sandbox, name, path, self.schedule(), self.master, node_of_copy(key), next_daemons=self.next_daemons
+        )
 
     def directory_of(self, key: str) -> Path:
         """Return a volume's private directory."""
