@@ -23,7 +23,7 @@ from manor.data.volume_operations import restore
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
-from manor.model.volumes.pin import RestorePoint, VolumePin
+from manor.model.volumes.pin import Fill, RestorePoint, VolumePin
 from manor.model.volumes.space import Space, available_bytes, require_space
 from manor.model.volumes.transitions import Event, begin_generation
 from manor.verwalter.backup_files import expire_files, record_volume_id
@@ -388,3 +388,25 @@ def test_a_volume_that_no_service_has_used_is_no_hazard():
     unused = VolumePin(host="a", ts=HOUR, confirmed=True)
     result = plan(facts([taken(2)], {DATA: pin(), CACHE: unused}))
     assert ([step.volume for step in result.steps], result.hazards) == ([DATA], [])
+
+
+def test_going_back_to_another_clusters_backup_settles_the_cluster_but_not_the_clocks():
+    moved, own = pin("b", 3), {"since": 3 * HOUR, "restored": True}
+    set_back = replace(pin("b", 5), restore_point=POINT)
+    snapshots = [taken(2, cluster="old"), taken(4, moved, sequence=1, **own)]
+    result = plan(facts(snapshots, {DATA: set_back}))
+    assert (result.steps[0].snapshot.id, result.hazards) == ("a2", [])
+
+    # This backup may have been taken after the restore and before the requested time.
+    snapshots.append(taken(9000, set_back, sequence=2, **own))
+    result = plan(facts(snapshots, {DATA: set_back}), at=6 * HOUR)
+    [hazard] = result.hazards
+    assert result.steps[0].snapshot.id == "a2" and "the clock of b was wrong" in hazard
+
+
+@pytest.mark.parametrize(("restored_hour", "is_asked"), [(5, False), (4, True)])
+def test_a_move_is_finished_once_the_old_clusters_last_backup_was_restored(restored_hour, is_asked):
+    moved = replace(pin("b", 6), fill=Fill(generation=6 * HOUR, backup_time=restored_hour * HOUR))
+    snapshots = [taken(5, cluster="old"), taken(7, moved, since=6 * HOUR, restored=True)]
+    hazards = plan(facts(snapshots, {DATA: moved})).hazards
+    assert ["if you are moving" in hazard for hazard in hazards] == [True] * is_asked
