@@ -150,3 +150,12 @@ def test_stop_signals_have_the_numbers_of_linux_on_every_client(monkeypatch):
         macos.setattr("signal.Signals", IntEnum("Signals", {"SIGTERM": 15, "SIGUSR1": 30}))
         found = [find_signal(text, ALL_STOP_SIGNALS) for text in ("10", "30", "sigpwr", "SIGNONE")]
     assert found == ["USR1", "PWR", "PWR", None]
+
+
+def test_an_image_may_have_a_file_named_work(project):
+    project.settings = "{}"
+    project.config(CONFIG)
+    write_layout(project.root / "layout", [busybox_layer(), layer(("work", b"mine", 0o644, 0))], Cmd=["cat", "/work"])
+    assert project.out("run") == "mine"
+    project.config(CONFIG.replace("oci:layout", "oci:layout, !Sh 'true'"))
+    assert b"the image has a file `/work`, where a build step gets the project" in project.run("_build", "c").stderr

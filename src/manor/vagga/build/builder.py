@@ -502,9 +502,11 @@ def finish(guest: BuildRoot, beside: Path) -> None:
     for path in TEMPORARY:
         for name in set(guest.list_directory(path)) - set(imported.get(path, ())):
             guest.remove(f"{path}/{name}")
-    for path in (*guest.state.emptied, *guest.state.ensured, *(f"/{name}" for name in SKELETON)):
+    # A Compose service does not get the project at /work, so its image may have a file of that name.
+    skeleton = [name for name in SKELETON if name != "work" or not guest.has_file_at_work()]
+    for path in (*guest.state.emptied, *guest.state.ensured, *(f"/{name}" for name in skeleton)):
         guest.make_directory(path)
-    for name in SKELETON:
+    for name in skeleton:
         place = guest.root / name
         if not place.is_symlink() and not imported:
             place.chmod(0o1777 if name == "tmp" else 0o755)

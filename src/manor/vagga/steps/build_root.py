@@ -146,6 +146,13 @@ class BuildRoot:
         except (NotADirectoryError, FileExistsError):
             raise PreparationError(f"cannot make the directory `{path}`: something else is in the way") from None
 
+    def has_file_at_work(self) -> bool:
+        """Return whether the image has something other than a directory where the project is mounted."""
+        try:
+            return not stat.S_ISDIR(rooted_paths.stat_inside(self.root, "/work").st_mode)
+        except OSError:
+            return False
+
     def empty_directory(self, path: str) -> None:
         """Delete a directory's content, if it exists."""
         inner = self._in_image(path)
@@ -361,6 +368,8 @@ class BuildRoot:
 
     def _mounts(self) -> list[Mount]:
         """Return the mounts for a program, creating missing mount points."""
+        if self.has_file_at_work():
+            raise PreparationError("the image has a file `/work`, where a build step gets the project; rename it")
         for name in SKELETON:
             self.make_directory(f"/{name}")
         mounts: list[Mount] = [
