@@ -38,6 +38,7 @@ NOW, MINUTE = 1_800_000_000_000, 60_000
 GROWING = RestorableSpan(since=NOW - 100 * MINUTE, is_wal=True)
 STREAM = Continuity(is_wal=True, protected_until=NOW, spans=(GROWING,))
 FILES = Continuity(protected_until=NOW, every_s=300, spans=(replace(GROWING, is_wal=False),))
+UNTIL_UP_TO_DATE = "the writes to `data` since the last backup, until its continuous backup is up to date"
 REPOSITORY = RepositoryInUse(location="/backups")
 
 
@@ -96,7 +97,8 @@ def test_the_spans_are_listed_without_their_node():
         (pin_with(STREAM), "about a minute of writes to `data`"),
         (pin_with(FILES), "about 5 minutes of writes to `data`"),
         (pin_with(replace(FILES, every_s=1000)), "about 20 minutes of writes to `data`"),
-        (pin_with(STREAM, NOW + 4 * MINUTE), "the writes to `data` since the last backup"),
+        (pin_with(STREAM, NOW + 4 * MINUTE), UNTIL_UP_TO_DATE),
+        (pin_with(Continuity(is_wal=True), off_site=OffSiteBackup(ts=1)), UNTIL_UP_TO_DATE),
         (pin_with(None, off_site=OffSiteBackup(ts=1)), "the writes to `data` since the last backup"),
         (
             pin_with(None, backups=[StoredBackup(ts=1, file="f", hosts=["b"])]),

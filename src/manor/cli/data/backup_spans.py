@@ -13,6 +13,8 @@ from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
 
 _RELEASES_NAMED = 10
+# The listed times are whole seconds, in which a shorter gap does not show.
+_GAP_MIN_MS = 1_000
 
 
 def span_document(span: Span, place: str) -> dict[str, object]:
@@ -49,7 +51,7 @@ def _describe_volume(key: str, spans: Sequence[Span], cluster: str, continuity: 
         until = span.until
         if is_current and continuity is not None and own and span is own[-1] and _is_growing(span, continuity):
             until = max(until, continuity.protected_until or 0)
-        if span.cluster == cluster and covered_until is not None and span.since > covered_until:
+        if span.cluster == cluster and covered_until is not None and span.since - covered_until >= _GAP_MIN_MS:
             yield f"  {key}  gap of {span_ms(span.since - covered_until)}"
         origin = "" if span.cluster == cluster else f", cluster {span.cluster[:8]}"
         grain = "any moment" if span.is_wal else "every few minutes"

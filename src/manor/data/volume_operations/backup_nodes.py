@@ -38,12 +38,23 @@ _AWAITED: Final = {
     protocol.BackUp: "the backup of {0.volume}",
     protocol.Drill: "the drill of {0.volume}",
     protocol.CatchUp: "the latest writes",
+    protocol.ReadStatus: "the status of the backups",
+    protocol.FindUnnamedData: "the list of data outside volumes",
+    protocol.Measure: "the size of the backup, and the free space",
+    protocol.RemoveSnapshot: "the deletion of the backup",
+    protocol.CheckUpload: "the check of the new content of {0.volume}",
+    protocol.CheckUsed: "the check that the services use {0.volume}",
+    protocol.ReadNotes: "the result of setting the passwords in {0.volume}",
+    protocol.TryLogins: "the check of the database's passwords",
+    protocol.FindLastChange: "the time of the last change",
+    protocol.ListEnvBackups: "the list of the variables' backups",
+    protocol.ReadEnvBackup: "the backup of the variables",
 }
 
 
 def call(remote: Remote, request: BackupRequest) -> Response:
     """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
-    awaited = _AWAITED.get(type(request), "manor").format(request)
+    awaited = _AWAITED.get(type(request), "a request about backups").format(request)
     with announce_if_slow(Waiting(awaited, [remote.login])):
         response = _BACKUP(remote, request)
     if response.failure is not None:

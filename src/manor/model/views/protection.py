@@ -148,8 +148,13 @@ def describe_disk_loss(pins: Mapping[str, VolumePin | None], live_nodes: Contain
 def _loss_of(pin: VolumePin | None, live_nodes: Container[str]) -> str:
     """Return a phrase with `{}` in place of the volume."""
     level = ProtectionLevel.NONE if pin is None else protection_of(pin, live_nodes).level
-    if pin is None or pin.continuous is None or level is not ProtectionLevel.CONTINUOUS:
+    if pin is None or pin.continuous is None:
         return _LOSSES[level]
+    if level is not ProtectionLevel.CONTINUOUS:
+        # After a restore or a move it starts again by itself. One that was disabled has only its spans.
+        is_running = pin.continuous.is_wal or pin.continuous.every_s > 0
+        is_starting = is_running and level is ProtectionLevel.OFF_SITE and pin.host in live_nodes
+        return _LOSSES[level] + ", until its continuous backup is up to date" * is_starting
     if not pin.continuous.is_wal:
         return f"about {pin.continuous.every_s // 60} minutes of writes to {{}}"
     return "seconds of writes to {}" if pin.continuous.has_second_node else "about a minute of writes to {}"

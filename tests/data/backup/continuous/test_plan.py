@@ -1,5 +1,6 @@
 """Which moment a restore reaches, what it says about that, and what expires."""
 
+import dataclasses
 import re
 from types import SimpleNamespace
 
@@ -161,6 +162,13 @@ def test_a_moment_uses_the_last_base_before_it_and_one_in_a_gap_is_refused():
         "  shop/data  1970-01-01T22:00:00Z to 1970-01-02T06:00:00Z, any moment",
         "  --before v2  is 1970-01-01T07:00:00Z",
     ]
+
+
+@pytest.mark.parametrize(("gap_ms", "lines"), [(999, []), (1_000, ["  shop/data  gap of 1s"])])
+def test_a_gap_is_listed_only_if_the_times_can_show_it(gap_ms, lines):
+    first, second = moments.spans(joined(streamed("s", 5, 20), streamed("t", 22, 30)))
+    spans = [first, dataclasses.replace(second, since=first.until + gap_ms)]
+    assert [line for line in describe_spans(spans, "own", {}, lambda _: {}) if "gap" in line] == lines
 
 
 def test_a_span_without_a_length_is_listed_as_one_moment():
