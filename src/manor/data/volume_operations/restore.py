@@ -270,7 +270,6 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
             nodes.transfer.say(f"{step.volume}: dropped the replication slots {slots}; set up their consumers again")
         if notes.logins:
             nodes.transfer.say(f"{step.volume}: the database's logins now have the deployed passwords: {notes.logins}")
-            nodes.transfer.say("to roll back to a release with other passwords, first set those in the database")
         if notes.login_failure:
             doubt = (
                 f"the database in {step.volume} has the backup's passwords, which manor could not replace"
