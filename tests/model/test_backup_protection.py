@@ -20,8 +20,10 @@ from manor.model.backup_status import (
     VolumeBackupStatus,
     report_backups,
 )
+from manor.model.reports import NodeReport
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
+from manor.model.views.backup_notices import backup_notices
 from manor.model.views.protection import describe_disk_loss, protection_of
 from manor.model.views.volumes import take_inventory
 from manor.model.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, StoredBackup, VolumePin
@@ -203,3 +205,32 @@ def test_a_directory_on_the_nodes_disk_is_not_called_off_site(is_local, place):
         take_inventory(Schedule(schedule), {"a": NodeInfo()}).volumes[KEY]
     ).split("; ")
     assert continuous == f"continuous, {place}" and scheduled.endswith(f", {place}")
+
+
+@pytest.mark.parametrize(
+    ("status", "is_unsaved"),
+    [
+        ({}, True),
+        ({"last_good": NOW - 1}, True),
+        ({"last_good": NOW}, False),
+        ({"last_good": 1, "last_continuity": FILES}, False),
+        ({"last_good": 1, "continuity": replace(FILES, protected_until=NOW - 1)}, True),
+        ({"last_continuity": replace(STREAM, protected_until=NOW - 1)}, True),
+        ({"last_continuity": replace(STREAM, protected_until=NOW - 1, second_node="b")}, False),
+        ({"last_good": NOW - 1, "last_continuity": replace(STREAM, protected_until=NOW - 2, second_node="b")}, True),
+    ],
+)
+def test_a_stale_copy_is_reported_if_it_was_written_after_its_last_backup(status, is_unsaved):
+    backups = NodeBackups(volumes={KEY: VolumeBackupStatus(since=0, **status)})
+    report = report_backups(backups, [KEY], NOW, {KEY: NOW, "shop/deleted": NOW})
+    assert report.unsaved_copies == [KEY] * is_unsaved
+    node = NodeInfo(state="alive", report=NodeReport(id="a", hostname="a", at=0, backups=report))
+    lines = list(backup_notices({"a": node}))
+    assert ["`manor volumes save shop/data --node a`" in line for line in lines] == [True] * is_unsaved
+
+
+def test_a_node_remembers_how_far_it_had_backed_up_a_volume_that_has_left(tmp_path):
+    node = node_at(tmp_path)
+    node.update_status(KEY, continuity=FILES)
+    node.update_status(KEY, continuity=None)
+    assert [node.status(KEY).lacks_write(ts) for ts in (NOW, NOW + 1)] == [False, True]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final, Literal
 
 import msgspec
@@ -100,12 +100,21 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     set_id: str = ""
     followed: list[int] = []  # the times of the databases' backups that had ended before the last scheduled attempt
     continuity: Continuity | None = None
+    last_continuity: Continuity | None = None  # as it was when it ended, such as because the volume left this node
     final_spans: tuple[RestorableSpan, ...] = ()  # what `backup disable` has left of that in the repository
     awaited_since: int | None = None  # since when its continuous backup has had something to store, and stored nothing
 
     @property
     def has_database(self) -> bool:
         return self.method not in (None, "live")
+
+    def lacks_write(self, written_ts: int) -> bool:
+        """Return whether this node's copy was last written after all that the node has backed up of it."""
+        continuity = self.continuity or self.last_continuity
+        if continuity is None or continuity.covered_until < (self.last_good or 0):
+            return written_ts > (self.last_good or 0)
+        # The second node has had the commits within seconds, and a restore has uploaded them from there.
+        return not continuity.second_node and written_ts > continuity.covered_until
 
     @property
     def lacks_repository(self) -> bool:
@@ -128,6 +137,9 @@ class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
     env_failure: BackupFailure | None = None  # of the last upload of what `manor env` stores
     is_enabled: bool = False  # the rest outlives `backup disable`
 
+    def lacks_write(self, key: str, written_ts: int) -> bool:
+        return key not in self.volumes or self.volumes[key].lacks_write(written_ts)
+
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     """What the leader needs to know of a node's off-site backups."""
@@ -140,13 +152,20 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     due: dict[str, int | None] | None = None
     continuous: dict[str, ContinuousBackup] = {}
     obstructed: list[str] = []  # the volumes with a `Continuity.obstacle`, whose text may name a project's files
+    unsaved_copies: list[str] = []  # the stale copies on this node that were written after their last backup
     is_repository_local: bool = False
     is_window_unset: bool = False
     is_enabled: bool = False
 
 
-def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0) -> BackupReport:
-    """Summarise for the leader the backups of `volumes`, which are those that the node has now."""
+def report_backups(
+    backups: NodeBackups, volumes: Collection[str], now: int = 0, stale_writes: Mapping[str, int] = {}
+) -> BackupReport:
+    """Summarise for the leader the backups of `volumes`, which are those that the node has now.
+
+    `stale_writes` has the time of the last write to each stale copy that the live one does not descend from.
+    """
+    unsaved = [key for key, ts in sorted(stale_writes.items()) if key in volumes and backups.lacks_write(key, ts)]
     volumes = {key for key in backups.volumes if shared_name(key) in volumes}
     newest = {
         key: OffSiteBackup(
@@ -186,6 +205,7 @@ def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0)
         is_enabled=backups.is_enabled,
         continuous=ended | {key: _summarise(continuity, now) for key, continuity in continuities.items()},
         obstructed=[key for key, continuity in continuities.items() if continuity.obstacle and key in backups.due],
+        unsaved_copies=unsaved,
         is_repository_local=repository.is_local,
         is_window_unset=repository.is_window_unset and bool(backups.due),  # the status outlives `backup disable`
     )

@@ -22,7 +22,7 @@ from manor.lithos import process_config as lithos
 from manor.model.volumes.node_copies import node_of_copy, shared_name
 from manor.model.volumes.request import FileOperation, VolumeRequest
 
-_ON_LOCAL_COPY: Final = ("remove", "remove-earlier-content", "remove-with-images")
+_ON_LOCAL_COPY: Final = ("archive-stale", "remove", "remove-earlier-content", "remove-with-images")
 
 
 def own_volumes_file(master: Path) -> Path:
@@ -83,6 +83,7 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
         "archive": lambda volume: _current(volume, master, request.volume).archive(),
         "can-spool": Volume.can_spool,
         "archive-spooled": lambda volume: _current(volume, master, request.volume).archive_spooled(),
+        "archive-stale": Volume.archive,
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),
         "send-in-place": lambda volume: volume.send(final=True, in_place=True),

@@ -14,7 +14,7 @@ from manor.host.kernel.process import is_alive
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.state import RecordStore
 from manor.host.volumes.fence import FenceRequest
-from manor.host.volumes.stale_writes import CLOCK_SKEW_MS, is_written_after
+from manor.host.volumes.stale_writes import CLOCK_SKEW_MS, find_last_write
 from manor.lithos.commands.fence import fence_volumes
 from manor.lithos.master.stale_watcher import check_stale_copies
 from manor.lithos.process_config import read_master
@@ -170,5 +170,5 @@ def test_a_write_to_a_stale_copy_is_reported(machine, change):
 def test_a_copy_that_cannot_be_read_counts_as_written(tmp_path):
     (tmp_path / "copy").symlink_to("copy")
     now_ms = time.time_ns() // 1_000_000
-    assert is_written_after(tmp_path / "copy", now_ms)
-    assert not is_written_after(tmp_path / "missing", now_ms)
+    assert find_last_write(tmp_path / "copy") > now_ms + CLOCK_SKEW_MS
+    assert find_last_write(tmp_path / "missing") == 0

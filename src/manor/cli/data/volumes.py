@@ -51,6 +51,7 @@ from manor.deploy.client.tables import ago, print_table
 from manor.host.kernel.threads import preload_msgspec_types
 from manor.host.volumes.attached import default_local_path
 from manor.model.cluster_actions import PromoteVolume
+from manor.model.views.backup_notices import describe_unsaved_copy
 from manor.model.views.migrations import migration_hazards, migration_warnings
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.model.volumes.operation import Operation, Phase
@@ -81,6 +82,9 @@ class Volumes:
             ]
             print_table(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), rows)
         warn_of_unknown("the copies", self._inventory.unreported, self._access.warn)
+        for volume in volumes:
+            for host in self._inventory.unsaved_copies.get(volume.name, ()):
+                self._access.say(describe_unsaved_copy(volume.name, host))
         for operation in last_operations(self._access).values():
             is_selected = any(project in (None, key.partition("/")[0]) for key in operation.volumes)
             if is_selected and not has_succeeded(operation):
@@ -132,7 +136,11 @@ class Volumes:
 
     def save(self, options: argparse.Namespace) -> None:
         request = SaveRequest(
-            name=options.name, file=options.file, archive=options.archive, last_backup=options.last_backup
+            name=options.name,
+            file=options.file,
+            archive=options.archive,
+            last_backup=options.last_backup,
+            node=options.node,
         )
         print(save_volume(self._access, request))
 
@@ -263,6 +271,7 @@ def _save_arguments(parser: Parser) -> None:
     source = parser.add_mutually_exclusive_group()
     source.add_argument("--archive", action="store_true", help="write a tar.gz even if there is a backup command")
     source.add_argument("--last-backup", action="store_true", help="download its newest backup on a node instead")
+    source.add_argument("--node", help="save the copy on this node, such as a stale one")
 
 
 def _load_arguments(parser: Parser) -> None:

@@ -164,7 +164,7 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
     option = f" --cluster {cluster_option}" if cluster_option else ""
     if pending:
         yield f"A reboot is pending after an update: manor node reboot {' '.join(pending)}{option}"
-    yield from backup_notices(nodes.values(), option)
+    yield from backup_notices(nodes, option)
     yield ""
     rows = []
     roles = msgspec.convert(found["roles"], dict[str, RoleInfo])

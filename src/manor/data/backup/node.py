@@ -141,7 +141,10 @@ class Node:
     def update_status(self, key: str, **fields: object) -> VolumeBackupStatus:
         with locked_directory(self._private()):
             backups = read_backup_status(self.status_file)
-            status = replace(backups.volumes.get(key) or VolumeBackupStatus(since=now_ms()), **fields)
+            before = backups.volumes.get(key) or VolumeBackupStatus(since=now_ms())
+            status = replace(before, **fields)
+            if status.continuity is None and before.continuity is not None and status.volume_id == before.volume_id:
+                status = replace(status, last_continuity=before.continuity)
             self._write_status(replace(backups, volumes=backups.volumes | {key: status}))
         return status
 

@@ -173,7 +173,7 @@ def check_copy_stale(evidence: Evidence, volume: VolumeInfo, live: Evidence | No
         )
     elif departure is not None and copy.written_ts > departure + CLOCK_SKEW_MS:
         text = f"{key} was written to on {node} after it had left that node, and the live copy lacks those writes"
-        yield Finding(Severity.HAZARD, f"{text}; take what you need from {copy.path} first")
+        yield Finding(Severity.HAZARD, f"{text}; first download it with `manor volumes save {key} --node {node}`")
 
 
 def check_copies_unused(evidence: Evidence, keys: Collection[str]) -> Iterator[Finding]:

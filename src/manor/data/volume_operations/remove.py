@@ -12,9 +12,11 @@ from typing import Final
 from urllib.parse import urlencode
 
 from manor.config.errors import ManorError
-from manor.config.findings import Finding
+from manor.config.findings import Finding, Severity
+from manor.data.backup.protocol import ReadStatus
 from manor.data.volume_operations.access import VolumeAccess
-from manor.data.volume_operations.evidence import gather_evidence
+from manor.data.volume_operations.backup_nodes import BackupNodes
+from manor.data.volume_operations.evidence import Evidence, gather_evidence
 from manor.data.volume_operations.last_backup import back_up_last_writes
 from manor.data.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.data.volume_operations.node_streams import run_on
@@ -32,8 +34,10 @@ from manor.http.trust.tokens import CLUSTER, Identity
 from manor.model.cluster_actions import ForgetVolume
 from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import Caller, NodeInfo
+from manor.model.views.backup_notices import describe_unsaved_copy
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.model.volumes.node_copies import copy_on, node_of_copy, shared_name
+from manor.model.volumes.policy.copies import is_refilled_since_leaving
 from manor.model.volumes.replication import volume_of
 
 RIGHT: Final = "a token with `--delete-volumes`"
@@ -118,7 +122,18 @@ def inspect_removal(access: VolumeAccess, plans: Sequence[RemovalPlan]) -> list[
                 findings += check_copies_unused(evidence[node], [key])
             if plan.is_stale and key in pins:
                 findings += check_copy_stale(evidence[node], plan.volume, evidence.get(plan.volume.node or ""))
+                findings += _check_backed_up(access, evidence[node], key)
     return findings
+
+
+def _check_backed_up(access: VolumeAccess, evidence: Evidence, key: str) -> list[Finding]:
+    """Find out whether a stale copy has writes that its node has not backed up, and that no move has taken along."""
+    node, copy = evidence.node, evidence.copy_of(key)
+    if copy is None or not is_refilled_since_leaving(evidence.pins[key], node):
+        return []
+    if not BackupNodes(access).call(node, ReadStatus()).status.lacks_write(key, copy.written_ts):
+        return []
+    return [Finding(Severity.HAZARD, describe_unsaved_copy(key, node))]
 
 
 def check_removal(access: VolumeAccess, plan: RemovalPlan) -> VolumeRemoval:

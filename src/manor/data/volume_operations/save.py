@@ -16,7 +16,7 @@ from typing import IO, Final
 
 from manor.config.errors import ManorError
 from manor.data.volume_operations.access import VolumeAccess
-from manor.data.volume_operations.lookup import fetch_inventory, find_volume, live_node
+from manor.data.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.data.volume_operations.node_streams import Watch, write_locally
 from manor.data.volume_operations.verify import warn_unless_ready, working_services
 from manor.deploy.client import changes
@@ -26,6 +26,7 @@ from manor.host.databases.dump_check import DumpCheck
 from manor.host.volumes.capture import CaptureFailed, capture, dump_arguments
 from manor.model.cluster_actions import NoteVolumeSave
 from manor.model.views.volumes import Inventory, VolumeInfo
+from manor.model.volumes.node_copies import copy_on
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 
@@ -36,6 +37,8 @@ class SaveRequest:
     file: Path | None = None
     archive: bool = False  # even if it has a backup command
     last_backup: bool = False
+    # This names the node whose copy to save, which may be a stale one.
+    node: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,13 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
     """Save a volume, and return the new file. Raises ManorError."""
     inventory = fetch_inventory(access)
     volume = find_volume(inventory, request.name)
+    if request.node is not None:
+        volume = inventory.volumes.get(copy_on(volume.name, request.node), volume)
+        if request.node in volume.copies:
+            return _save_stale_copy(access, volume.name, request.node, request.file)
+        if request.node != volume.node:
+            require_report(inventory, request.node)
+            raise ManorError(f"{request.node} has no copy of {volume.name}; `manor volumes` lists the copies")
     if request.last_backup:
         source = _last_backup(inventory, volume)
     else:
@@ -83,6 +93,23 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
     return path
 
 
+def _save_stale_copy(access: VolumeAccess, key: str, node: str, file: Path | None) -> Path:
+    """Archive a copy that no service uses. It is no backup of the volume, so the cluster does not record it."""
+    path = file or Path(f"{key}/{node}/{_timestamp()}.tar.gz".replace("/", "-"))
+    chunks = capture(access.command(node, "archive-stale", key), silence_max_s=math.inf)
+    try:
+        with contextlib.closing(chunks), _new_file(path) as output:
+            write_locally(chunks, output)
+    except CaptureFailed as error:
+        raise ManorError(f"nothing was saved from {node}: {error}") from error
+    changes.made(str(path), f"{path} is saved")
+    return path
+
+
+def _timestamp() -> str:
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+
+
 def _last_backup(inventory: Inventory, volume: VolumeInfo) -> _Source:
     for backup in volume.backups:
         for host in backup.hosts:
@@ -95,7 +122,7 @@ def _last_backup(inventory: Inventory, volume: VolumeInfo) -> _Source:
 
 def _live_source(access: VolumeAccess, inventory: Inventory, volume: VolumeInfo, *, archive: bool) -> _Source:
     sandbox, _, name = volume.name.partition("/")
-    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    now = _timestamp()
     for role in access.schedule().roles.values():
         job = role.backup_commands.get(name)
         if job and role.sandbox == sandbox and not archive:

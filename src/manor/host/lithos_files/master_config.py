@@ -149,6 +149,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Return the list of stale copies of volumes that were written to."""
         return self.runtime / "written-copies.json"
 
+    @property
+    def last_writes(self) -> Path:
+        """Return the file that says when stale copies of volumes were last written."""
+        return self.runtime / "last-writes.json"
+
     @cached_property
     def id_ranges(self) -> Path:
         """Return the path that records which sandbox has which range of `id-pool`."""

@@ -56,6 +56,7 @@ class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
     oldest_copies: dict[str, int] = {}  # see `VolumePin.oldest_copy`
     replicated: dict[str, str] = {}  # of the whole cluster, with their nodes; these are not on this node's disk
     left_at: dict[str, int] = {}  # of the volumes on other nodes: since when a copy here would be stale
+    refilled: list[str] = []  # those of them that have got other content since, and so may lack writes of that copy
     must_save: list[str] = []  # their services stop for a copy, so no server is killed before it has saved
     assignments: list[Assignment] = []
     agent: AgentAddress = AgentAddress()

@@ -11,7 +11,7 @@ from typing import Final
 
 from manor.config.errors import ConfigError
 from manor.host.lithos_files.master_config import MasterConfig, Places
-from manor.host.volumes.stale_writes import is_written_after, publish_written_copies
+from manor.host.volumes.stale_writes import CLOCK_SKEW_MS, find_last_write, publish_last_writes, publish_written_copies
 from manor.lithos.log import log
 from manor.lithos.master.threads import in_thread
 from manor.lithos.own_volumes import own_volumes_of
@@ -39,13 +39,15 @@ async def watch_stale_copies(config: MasterConfig, places: Places) -> None:
 
 
 def check_stale_copies(config: MasterConfig, places: Places) -> None:
-    """Publish which copies have changed since their volume left this node. Raises OSError."""
-    left_at = own_volumes_of(config).left_at
-    written = []
-    for sandbox, keys in groupby(sorted(left_at), lambda key: key.partition("/")[0]):
+    """Publish which copies have changed since their volume left this node, and when. Raises OSError."""
+    own = own_volumes_of(config)
+    last_writes = {}
+    for sandbox, keys in groupby(sorted(own.left_at), lambda key: key.partition("/")[0]):
         with contextlib.suppress(ConfigError):  # this node does not have that sandbox
             directory = sandbox_of(places, sandbox).value.volumes_dir
             for key in keys:
-                if directory is not None and is_written_after(Path(directory, key.partition("/")[2]), left_at[key]):
-                    written.append(key)
+                if directory is not None and (ts := find_last_write(Path(directory, key.partition("/")[2]))):
+                    last_writes[key] = ts
+    written = [key for key, ts in last_writes.items() if ts > own.left_at[key] + CLOCK_SKEW_MS]
     publish_written_copies(places.written_copies, written)
+    publish_last_writes(places.last_writes, {key: ts for key, ts in last_writes.items() if key in own.refilled})

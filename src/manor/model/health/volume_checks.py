@@ -28,7 +28,7 @@ def check_volumes(snapshot: HealthSnapshot) -> Iterator[Problem]:
                 f"the live copy on {pins[key].host} lacks those writes",
                 subject=key,
                 nodes=hosts,
-                remedy=f"Recover what you need from the stale copy on {hosts[0]}, and then delete it.",
+                remedy=f"Download the copy with `manor volumes save {key} --node {hosts[0]}`, and then delete it.",
                 command=("manor", "volumes", "remove", key, "--node", hosts[0]),
             )
 

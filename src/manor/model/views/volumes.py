@@ -48,6 +48,7 @@ class Inventory:
     live_nodes: set[str]
     unwritten: dict[str, set[str]] = field(default_factory=dict)  # shipped directories -> the nodes of their services
     unreported: set[str] = field(default_factory=set)  # nodes whose copies are unknown
+    unsaved_copies: dict[str, list[str]] = field(default_factory=dict)  # the nodes of stale copies that no backup has
 
     def node_copies(self, key: str) -> list[VolumeInfo]:
         """Return the copies of a volume that nodes have for themselves."""
@@ -72,6 +73,8 @@ def take_inventory(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Invento
                 volume = inventory.volumes.setdefault(key, VolumeInfo(key))
                 if host != volume.node and not volume.replicated:
                     volume.copies.append(host)
+        for key in node.report.backups.unsaved_copies if node.report and node.report.backups else ():
+            inventory.unsaved_copies.setdefault(key, []).append(host)
         for key in _stale_on_disk(node, pins):
             inventory.volumes[key].copies.append(host)
     for role, part in schedule.roles.items():

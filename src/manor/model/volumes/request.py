@@ -13,6 +13,7 @@ FileOperation = Literal[
     "archive",
     "can-spool",
     "archive-spooled",
+    "archive-stale",
     "send",
     "send-final",
     "send-in-place",

@@ -26,7 +26,7 @@ from manor.host.kernel.timed_wait import wait_at_most
 from manor.host.volumes.abandoned_locks import read_abandoned_locks
 from manor.host.volumes.attached import StorageStatus, read_storage_status
 from manor.host.volumes.fence import read_fences
-from manor.host.volumes.stale_writes import read_written_copies
+from manor.host.volumes.stale_writes import read_last_writes, read_written_copies
 from manor.image_delivery.layers import missing_layers
 from manor.image_delivery.receiver import Place
 from manor.lithos import process_config as lithos
@@ -167,10 +167,11 @@ def _storage_report(sandboxes: Mapping[str, Sandbox], storage: StorageStatus) ->
     return msgspec.structs.replace(storage.report, on_disk=on_disk)
 
 
-def _backup_report(sandboxes: Mapping[str, Sandbox]) -> BackupReport:
+def _backup_report(sandboxes: Mapping[str, Sandbox], places: lithos.Places | None) -> BackupReport:
     volumes = {f"{sandbox}/{name}" for sandbox, facts in sandboxes.items() for name in facts.volumes or ()}
+    stale_writes = {} if places is None else read_last_writes(places.last_writes)
     try:
-        return report_backups(read_backup_status(), volumes, int(time.time() * 1000))
+        return report_backups(read_backup_status(), volumes, int(time.time() * 1000), stale_writes)
     except OSError:
         return BackupReport()
 
@@ -356,7 +357,7 @@ class Reporter:
             supervisor_stopped=self.lithos is not None and (status is None or status.master == self._dead_master),
             boot_id=boot_id(),
             reboot_pending=is_reboot_pending(),
-            backups=_backup_report(sandboxes),
+            backups=_backup_report(sandboxes, None if self.lithos is None else self.lithos.places),
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             ingress=self.ingress_status(),
             network=None if status is None else status.network,

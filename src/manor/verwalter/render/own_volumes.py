@@ -9,7 +9,7 @@ import msgspec
 from manor.host.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, Label, OwnVolumes
 from manor.model.schedule import Envelope
 from manor.model.volumes.pin import State, VolumePin
-from manor.model.volumes.policy.copies import left_at
+from manor.model.volumes.policy.copies import is_refilled_since_leaving, left_at
 from manor.model.volumes.policy.unsaved import must_save
 from manor.model.volumes.replication import Assignment
 from manor.verwalter.decoded_schedule import decode_schedule
@@ -44,6 +44,7 @@ class OwnVolumesWriter(FileWriter):
         departures = {key: left_at(pin, self._hostname) for key, pin in pins.items() if not pin.is_movable}
         # lithos compares these with file times, and a generation may be ahead of the clock.
         stale_since = {key: min(left, pins[key].began_at) for key, left in departures.items() if left is not None}
+        refilled = sorted(key for key in stale_since if is_refilled_since_leaving(pins[key], self._hostname))
         copied = sorted(key for key, pin in pins.items() if must_save(pin, self._hostname))
         pins = {key: pin for key, pin in pins.items() if pin.host == self._hostname}
         wanted = OwnVolumes(
@@ -53,6 +54,7 @@ class OwnVolumesWriter(FileWriter):
             oldest_copies={key: pin.oldest_copy for key, pin in pins.items()},
             replicated=replicated,
             left_at=stale_since,
+            refilled=refilled,
             must_save=copied,
             agent=self._agent,
             assignments=[

@@ -79,6 +79,12 @@ def left_at(pin: VolumePin, host: str) -> int | None:
     return None if host == pin.host else generation
 
 
+def is_refilled_since_leaving(pin: VolumePin, host: str) -> bool:
+    """Return whether a volume has got other content when or since it left a node. A move takes all writes along."""
+    departure = left_at(pin, host)
+    return departure is not None and pin.fill is not None and pin.fill.generation >= departure
+
+
 def is_gone(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> bool:
     return status_of(key, pin, nodes).is_gone
 
