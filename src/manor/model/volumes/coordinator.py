@@ -49,6 +49,7 @@ class Coordinator:
             chosen_backups=operation.chosen_backups,
             mounts=operation.mounts,
             releases=operation.releases,
+            copy_of=operation.copy_of,
         )
         self.operations[id] = self._enter(fresh, Phase.PREPARING)
 

@@ -88,6 +88,8 @@ class Operation(_Record, frozen=True, kw_only=True):
     mounts: dict[str, MountRecord] = {}
     # The releases are also by volume, and come from its backup; see `Fill`.
     releases: dict[str, str] = {}
+    # The content is that of this other project, which makes the volumes' project a quiet copy.
+    copy_of: str = ""
     phase: int = Phase.PREPARING.value
     phase_ts: int = 0
     # This is the epoch of the leader that began the phase.
