@@ -147,6 +147,16 @@ class SetMaintenance(Action, frozen=True, kw_only=True, tag="maintenance"):
     page: str | None
 
 
+class AllowOutbound(Action, frozen=True, tag="allow_outbound"):
+    """End the isolation of a quiet copy, and start its workers and scheduled jobs. It need not be deployed."""
+
+
+class StartQuietly(Action, frozen=True, kw_only=True, tag="start_quietly"):
+    """Let workers or scheduled jobs of a quiet copy run, which stays isolated."""
+
+    daemons: list[str]
+
+
 class Restart(Action, frozen=True, kw_only=True, tag="restart"):
     """Replace the instances of one daemon, or of all."""
 

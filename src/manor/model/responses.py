@@ -380,6 +380,14 @@ class Cutover(Struct, frozen=True, kw_only=True):
     workers: list[str] = []
 
 
+class QuietInfo(Struct, frozen=True, kw_only=True):
+    """A role has the data of the project `source`, and may not connect to anything but its own services."""
+
+    source: str
+    # These daemons and scheduled jobs do not run meanwhile.
+    stopped: list[str] = []
+
+
 class RoleInfo(Struct, frozen=True, kw_only=True):
     """A role's versions and placement. `rollback_to` is absent if the scheduler has no `rollback` action."""
 
@@ -428,6 +436,7 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     restart_error: str | None = None
     # The routes of these services show the maintenance page.
     maintenance_services: list[str] = []
+    quiet: QuietInfo | UnsetType = UNSET
     declared_by: str | None = None
     with_: list[str] = field(name="with", default_factory=list)
     volumes: dict[str, str] = {}

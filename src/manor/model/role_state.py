@@ -20,6 +20,7 @@ from manor.model.allowed_domains import DomainAllowance
 from manor.model.data_observation import DataObservation
 from manor.model.ingress.maintenance import Maintenance
 from manor.model.overtaking import UnchangedDeployment
+from manor.model.quiet_copy import QuietCopy, merge_copies
 from manor.model.release import UpdateWatch
 from manor.model.responses import Phase
 from manor.model.schedule import found_at
@@ -678,6 +679,8 @@ class ClusterState(_State, kw_only=True):
     # A deleted volume is listed until it is created again, so that a leftover copy is known to be stale.
     deleted_volumes: dict[str, int] = {}
     volume_operations: dict[str, Operation] = {}
+    # The copies are keyed by sandbox.
+    quiet_copies: dict[str, QuietCopy] = {}
     rebalancing: Rebalancing | None = None
     allowed_domains: dict[str, DomainAllowance] = {}
     # Clock steps have moved all stored times by this much; see the scheduler's `clock_steps.py`.
@@ -895,6 +898,7 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
         allowed_domains=_best((state.allowed_domains for state in states), lambda entry: (entry.ts, entry.role or "")),
         volumes=pins,
         volume_operations=merge_operations(state.volume_operations for state in states),
+        quiet_copies=merge_copies(state.quiet_copies for state in states),
         rebalancing=next((state.rebalancing for state in states if state.rebalancing), None),
         clock_shift_ms=max((state.clock_shift_ms for state in states), key=abs, default=0),
         returning=sorted({host for state in states for host in state.returning}),

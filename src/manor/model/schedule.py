@@ -305,6 +305,7 @@ _SHAPE: Final[Mapping[str, Any]] = {
     "instances": {"*": {"*": [{}]}},
     "query_metrics": {"*": ""},
     "images": {"*": [""]},
+    "quiet": {"*": ""},
     "jobs": {"*": [{"id": "", "sandbox": "", "command": "", "args": [""], "deadline": 0}]},
     "changes": [""],
     "next_run": 0,

@@ -327,6 +327,11 @@ class Schedule:
         """The readable entries of the cluster-wide state."""
         return cluster_state(self.document)
 
+    def quiet_source(self, project: str) -> str | None:
+        """Return the project of which this one is a quiet copy, or None. It need not be deployed."""
+        source = found_at(self.document, "quiet", self.sandbox_of(project))
+        return source if isinstance(source, str) else None
+
     # Volumes, by `SANDBOX/NAME`.
 
     @cached_property

@@ -120,6 +120,7 @@ export type BackupReport = {
   due?: Record<string, number | null> | null
   continuous?: Record<string, ContinuousBackup>
   obstructed?: Array<string>
+  unsaved_copies?: Array<string>
   is_repository_local?: boolean
   is_window_unset?: boolean
   is_enabled?: boolean
@@ -760,6 +761,11 @@ export type Protection = {
 
 export type ProtectionLevel = "continuous" | "none" | "off-site" | "same disk" | "saved file" | "second node"
 
+export type QuietInfo = {
+  source: string
+  stopped: Array<string>
+}
+
 export type ReleaseInfo = {
   version: string
   result: "current" | "deploying" | "failed" | "inactive" | "refused" | "replaced" | "rolled back"
@@ -822,6 +828,7 @@ export type RoleInfo = {
   up_timeout_s: number | null
   restart_error: string | null
   maintenance_services: Array<string>
+  quiet?: QuietInfo
   declared_by: string | null
   with: Array<string>
   volumes: Record<string, string>
@@ -909,6 +916,7 @@ export type ServiceStatus = {
   error?: string | null
   published?: Array<string>
   maintenance?: boolean
+  kept_quiet?: boolean
   instances?: Array<InstanceInfo>
   job?: JobInfo | null
   runs?: Array<RunInfo>

@@ -25,6 +25,7 @@ from manor.deploy.client.wait import QUICK_S, announce_if_slow, awaited_response
 from manor.deploy.provision.clusters import Cluster, Host
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
+from manor.model.quiet_copy import describe_quiet
 from manor.model.responses import Kind, NodeInfo, Phase, Problem, RoleInfo, Status, Update
 from manor.model.views.backup_notices import backup_notices
 
@@ -180,6 +181,9 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
     # A cluster is native if all of its roles are declared in roles.yaml.
     is_native = bool(roles) and all(role.declared_by != "release" for role in roles.values())
     yield from format_table(("ROLE" if is_native else "PROJECT", "VERSION", "READY", "UPDATE"), rows).splitlines()
+    for name, role in sorted(roles.items()):
+        if role.quiet:
+            yield describe_quiet(name, role.quiet.source, option=option)
 
 
 def _describe_update(update: Update) -> str:

@@ -45,6 +45,10 @@ def _can_restart(service: ServiceStatus) -> bool:
 def _describe_skipped(service: ServiceStatus) -> str:
     if service.manual_count == 0:
         return f"`{service.service}` is stopped (use `manor start {service.project}/{service.service}`)"
+    if service.kept_quiet:
+        return (
+            f"`{service.service}` does not run in a quiet copy (use `manor start {service.project}/{service.service}`)"
+        )
     cause = f" ({service.error})" if service.error else ""
     return f"`{service.service}` has no instances{cause}; `manor status` says what it needs"
 

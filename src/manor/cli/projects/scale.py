@@ -6,6 +6,7 @@ import argparse
 import re
 
 from manor.cli.projects.changes import add_dry_run, add_hazard_options, apply_change, open_session
+from manor.cli.projects.quiet import allow_outbound, start_quietly
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import require_root
 from manor.cli.services.run_containers import select_runs, stop_late_runs, stop_runs, warn_of_other_runs
@@ -40,6 +41,12 @@ def _scale_arguments(parser: Parser) -> None:
 def _service_arguments(parser: Parser) -> None:
     parser.add_argument("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
     add_dry_run(parser)
+
+
+def _start_arguments(parser: Parser) -> None:
+    _service_arguments(parser)
+    text = "let a quiet copy connect to the outside, and start its workers and scheduled jobs"
+    parser.add_argument("--allow-outbound", action="store_true", help=text)
 
 
 def _scale(context: Context) -> None:
@@ -86,8 +93,15 @@ def _select_jobs(view: ClusterView, project: str, names: list[str]) -> list[str]
 def _start(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = context.connection.view(needs_leader=True)
+    source = view.schedule.quiet_source(project)
+    ends_quiet = source is not None and context.options.allow_outbound
+    if ends_quiet and not names and project not in view.projects:
+        allow_outbound(context, project)
+        return
     jobs = _select_jobs(view, project, names)
     daemons = [name for name in names if name not in jobs]
+    # Without the option, only a worker that the user has named starts, and not one that a service depends on.
+    quiet = [one for one in view.services(project).values() if one.kept_quiet and (ends_quiet or one.service in names)]
     services = long_running(view, project, daemons) if daemons or not names else []
     names = [service.service for service in services]
     state = view.schedule.state_of(project)
@@ -99,9 +113,14 @@ def _start(context: Context) -> None:
     stopped = [name for name, service in view.services(project).items() if name in names and service.manual_count == 0]
     if not stopped and view.is_setup_only(project):
         raise ManorError(f"`{project}` is not deployed yet; `manor deploy` starts it")
-    if not stopped:
+    if ends_quiet:
+        allow_outbound(context, project)
+    elif source is not None:
+        start_quietly(context, project, source, [service.service for service in quiet])
+    elif not stopped:
         print("nothing is stopped")
-    change = Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names)
+    counts = {service.service: service.manual_count for service in quiet} | dict.fromkeys(stopped)
+    change = Change(read_state(view, project), Wanted(counts=counts), served=names)
     apply_change(context, change)
 
 
@@ -127,7 +146,7 @@ start = Command(
     "start",
     "Start stopped services and those they depend on, with the instance counts of the file. Resume paused jobs.",
     _start,
-    _service_arguments,
+    _start_arguments,
     project=True,
     interrupted=changes.NONE_MADE,
 )

@@ -18,11 +18,13 @@ from manor.http.agent_clock import cluster_time
 from manor.http.client import ClientError
 from manor.model.cron import next_due
 from manor.model.names import name_instance, name_nodes
+from manor.model.quiet_copy import describe_quiet
 from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems, RoleInfo
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState, ServiceStatus
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
+_KEPT_QUIET: Final = "does not run in a quiet copy"
 _SHOWN_PROBLEMS: Final = (Kind.REQUESTS_FAILING, Kind.RELEASE_WORSE, Kind.UPDATE_STUCK)
 
 
@@ -70,6 +72,9 @@ def _run(context: Context) -> None:
         context.warn(f"--status may also apply to {', '.join(map(label, unknown))}, whose state is unknown")
     for name in filter(view.is_setup_only, projects):
         context.warn(f"{name} has only what `manor run` needed; `manor deploy` starts the rest")
+    for name in projects:
+        if (source := view.schedule.quiet_source(name)) is not None:
+            context.note(describe_quiet(name, source))
 
     if options.services and not options.json:
         print("".join(f"{label(service)}\n" for service in services), end="")
@@ -165,6 +170,8 @@ def _cells(service: ServiceStatus) -> tuple[str, ...]:
         notes.append(f"{name_nodes(silent, 'does', 'do')} not respond")
     if service.maintenance:
         notes.append("in maintenance")
+    if service.kept_quiet:
+        notes.append(_KEPT_QUIET)
     if service.manual_count is not None:
         what = f"scaled to {service.manual_count}" if service.manual_count else "stopped"
         notes.append(f"{what} by {service.scaled_by or 'hand'}, overrides the file")
@@ -189,6 +196,8 @@ def _describe_job(service: ServiceStatus) -> str:
         notes.append(f"{job.last.status} {ago(job.last.ended)} ago")
     if service.manual_count == 0:
         notes.append(f"paused by {service.scaled_by or 'hand'}")
+    if service.kept_quiet:
+        notes.append(_KEPT_QUIET)
     if isinstance(job.waits_for_node, str):
         notes.append(f"waits for its run on {job.waits_for_node}; see `manor status`")
     elif isinstance(job.unplaced_reason, str):

@@ -104,6 +104,9 @@ class SnapshotFacts(msgspec.Struct, frozen=True, kw_only=True):
     logins: str = ""
     login: str = ""
 
+    # Its project was a quiet copy of this one.
+    copy_of: str = ""
+
     # `history.trace` sets these two. If it has corrected `time`, `dated` is what the node's clock said.
     stale: bool = False
     dated: int = 0

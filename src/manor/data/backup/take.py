@@ -129,6 +129,7 @@ def describe(node: Node, target: Target) -> SnapshotFacts:
         release=release_of_data(target.schedule, key),
         logins=deployed.digest,
         login=deployed.superuser,
+        copy_of=target.schedule.quiet_source(target.sandbox) or "",
     )
 
 

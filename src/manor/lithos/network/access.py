@@ -79,6 +79,7 @@ def container_zone(
         hosts={name: (record.address or address) if address == own else address for name, address in names.items()},
         tasks=instances | itself | listed,
         networks=record.networks,
+        forwards=InstanceName.parse(record.name).sandbox not in services.quiet,
     )
 
 

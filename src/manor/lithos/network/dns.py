@@ -28,11 +28,13 @@ class Zone:
     """The names of one container: `hosts` are in /etc/hosts and in DNS, `tasks` only in DNS.
 
     As in Docker, a query may add one of the container's `networks` to a name, as in `db.shop_default`.
+    Unless it `forwards`, a query for any other name fails.
     """
 
     hosts: dict[str, str] = field(default_factory=dict)
     tasks: dict[str, list[str]] = field(default_factory=dict)
     networks: tuple[str, ...] = ()
+    forwards: bool = True
 
 
 class Query(NamedTuple):
@@ -67,6 +69,7 @@ class Records:
     """A zone, indexed for queries."""
 
     def __init__(self, zone: Zone) -> None:
+        self._forwards = zone.forwards
         self._addresses = {name.lower(): addresses for name, addresses in zone.tasks.items()}
         self._addresses |= {name.lower(): [address] for name, address in zone.hosts.items()}
         self._networks = {name for name in map(str.lower, zone.networks) if not _may_be_top_level_domain(name)}
@@ -79,7 +82,7 @@ class Records:
                 self._names.setdefault(".".join([*reversed(address.split(".")), "in-addr.arpa"]), name)
 
     def respond(self, query: Query, bytes_max: int) -> bytes | None:
-        """Return the response, or None for a name outside the zone.
+        """Return the response, or None for a query that is to be forwarded.
 
         A name has no records of other types, such as AAAA.
         """
@@ -94,7 +97,7 @@ class Records:
             labels = self._names[query.name].encode().split(b".")
             records = [_record(_PTR, b"".join(bytes([len(label)]) + label for label in labels) + b"\0")]
         else:
-            return None
+            return None if self._forwards else server_failure(query)
         bytes_left = max(0, bytes_max - _HEADER.size - len(query.question))
         fitting = records[: bytes_left // len(records[0])] if records else []
         truncated = _TRUNCATED if len(fitting) < len(records) else 0

@@ -58,7 +58,8 @@ class _Container:
         if (stamp := (found.st_ino, found.st_mtime_ns)) != self._stamp:
             zone = json.loads(self.zone_file.read_bytes())
             networks = tuple(zone.get("networks", ()))
-            self._records = dns.Records(dns.Zone(zone.get("hosts", {}), zone.get("tasks", {}), networks))
+            forwards = zone.get("forwards", True)
+            self._records = dns.Records(dns.Zone(zone.get("hosts", {}), zone.get("tasks", {}), networks, forwards))
             self._stamp = stamp
         return self._records
 

@@ -63,6 +63,7 @@ from manor.lithos.network.shared_namespace import MemberIsStarting, open_shared_
 from manor.lithos.network.temporary_services import TemporaryServices, merge_maps, read_temporary
 from manor.model.network.service_map import ServiceMap
 from manor.model.network.status import ClosedPort
+from manor.model.quiet_copy import allowing_command
 
 # Link groups start far from the small numbers that administrators use.
 FIRST_LINK_GROUP: Final = 0x4C00_0000
@@ -214,6 +215,13 @@ class Router:
         services = self._service_map(applied.map_stamp)
         return container_zone(self._config, services, record, names, applied.tasks, applied.instance_names)
 
+    def refuse_if_quiet(self, record: Record) -> None:
+        """Raise StartRefused for a container of a quiet copy that gets no routed link, and so cannot be isolated."""
+        sandbox = _sandbox_of(record)
+        if not record.scratch and (services := self.cluster_map()) is not None and sandbox in services.quiet:
+            cause = "a quiet copy runs nothing on the node's network or a bridge, which cannot be isolated"
+            raise StartRefused(f"{cause}; `{allowing_command(sandbox)}` allows it")
+
     def add_names(self, record: Record) -> None:
         """Give a container on the host's network its service names, before it starts."""
         if self.map_stamp():
@@ -359,12 +367,13 @@ class Router:
         }
         allowed = {group: names[access.key].values() for access, group in groups.items()}
         internal = [group for access, group in groups.items() if access.internal]
+        quiet = [group for access, group in groups.items() if access.sandbox in services.quiet]
         udp = {f"{key} {one}" for key, listed in routes.frontends.items() if key.protocol == "udp" for one in listed}
         udp |= {f"{address} {target}" for address, pool in routes.pools.items() for target in pool.targets}
         udp |= {f"{port} {listed}" for (protocol, port), listed in routes.published.items() if protocol == "udp"}
         new = _Applied(
             map_stamp=stamp,
-            ruleset=build_ruleset(self._config, routes, allowed, old.ruleset, internal),
+            ruleset=build_ruleset(self._config, routes, allowed, old.ruleset, internal, quiet),
             groups={access.key: group for access, group in groups.items()},
             names=names,
             tasks={address: pool.targets for address, pool in routes.pools.items()},

@@ -83,6 +83,7 @@ class Routes:
         generation, confirmed_generation: of the map.
         routed: the running local containers that have a routed link.
         unallowed: those of `published` that the firewall's own rules do not open to everybody.
+        unconfirmed: the addresses and subnets of the other nodes that may not isolate a quiet copy yet.
         cluster_map, ingress_ports, overlay_error: for `monitor.py`; without what a self-test has added.
     """
 
@@ -121,6 +122,7 @@ class Routes:
     relay_port: int | None = None
     routed: list[Record] = field(default_factory=list)
     unallowed: list[ClosedPort] = field(default_factory=list)
+    unconfirmed: list[str] = field(default_factory=list)
 
     def next_deadline(self) -> float | None:
         """Return when time alone will make these routes out of date."""
@@ -183,6 +185,7 @@ def plan_routes(
     routes.generation, routes.confirmed_generation = services.generation, services.confirmed_generation
     routes.withdrawn = {record.id for record in records if record.state == "stopping"}
     routes.closed = {record.id: record.address for record in records if _is_closed(record)}
+    routes.unconfirmed = _unconfirmed_networks(config, services)
     _plan_pools(config, services, records, routes)
     serving: dict[str, list[Record]] = defaultdict(list)
     for record in filter(_is_serving, records):
@@ -211,6 +214,16 @@ def plan_routes(
             if own_address is not None:
                 routes.frontends[Frontend(own_address, protocol, node_port)] = inbound
     return routes
+
+
+def _unconfirmed_networks(config: MasterConfig, services: ServiceMap) -> list[str]:
+    """Return the addresses and subnets of the nodes whose containers could carry a quiet copy's data outside."""
+    names = {name for listed in services.quiet.values() for name in listed} - {services.node}
+    nodes = [node for name, node in services.nodes.items() if name in names]
+    # A replacement can have the address of its dead predecessor.
+    in_use = {node.address for name, node in services.nodes.items() if name not in names and not node.dead}
+    addresses = {node.address for node in nodes if node.address and node.address not in in_use}
+    return sorted([*addresses, *(str(node_subnet(config, node.subnet)) for node in nodes if node.subnet is not None)])
 
 
 def _remote_backends(services: ServiceMap, service: Service, *, is_ready_here: bool) -> dict[str, Backend]:
@@ -363,7 +376,7 @@ def visible_names(
     qualified: dict[str, str] = {}
     aliases: dict[str, str] = {}
     own: dict[str, str] = {}
-    shared = set(networks.get(sandbox, ()))
+    shared = set() if sandbox in services.quiet else set(networks.get(sandbox, ()))
     if member_of:
         shared.intersection_update(member_of)
     for name, service in services.services.items():

@@ -12,6 +12,9 @@ lists the instances that each group may address directly. The tunnel accepts pac
 
 TCP connections to a `paused` virtual IP go to `relay.py`, after the same check of `allowed`. Datagrams to `mirror`
 return to their sender, for `forwarding_check.py`.
+
+A `quiet` group may send only to its `allowed` and `peers`. That is checked for every packet, so that connections from
+before a restore end too. Nodes that may not enforce this yet are `unconfirmed`, and cannot reach such a group.
 """
 
 from __future__ import annotations
@@ -203,6 +206,17 @@ insert rule {TABLE} nat_postrouting ct original ip daddr @mirror masquerade""",
     "direct_udp": f"""\
 add map {TABLE} direct_udp {{ type inet_service : ipv4_addr . inet_service; }}
 add rule {TABLE} nat_prerouting {_FROM_OUTSIDE} meta l4proto udp dnat ip to udp dport map @direct_udp""",
+    "quiet": f"""\
+add set {TABLE} quiet {{ type devgroup; }}
+add set {TABLE} unconfirmed {{ type ipv4_addr; flags interval; }}
+add chain {TABLE} from_quiet
+add rule {TABLE} from_quiet iifgroup . ct original ip daddr @allowed return
+add rule {TABLE} from_quiet iifgroup . ip daddr @peers return
+add rule {TABLE} from_quiet ct original ip daddr @mirror return
+add rule {TABLE} from_quiet goto refuse
+insert rule {TABLE} filter_forward iifgroup @quiet ct direction original jump from_quiet
+insert rule {TABLE} filter_input iifgroup @quiet ct direction original jump from_quiet
+insert rule {TABLE} filter_forward oifgroup @quiet ip saddr @unconfirmed drop""",
 }
 
 
@@ -225,12 +239,14 @@ def build_ruleset(
     allowed: Mapping[int, Iterable[str]],
     previous: Ruleset,
     internal: Iterable[int] = (),
+    quiet: Iterable[int] = (),
 ) -> Ruleset:
     """Build the firewall's ruleset. Previous chains are kept, so that the rules rarely change.
 
     Args:
         allowed: link group -> virtual IPs.
         internal: the link groups that reach nothing else.
+        quiet: those of quiet copies.
     """
     allowed = {group: set(addresses) for group, addresses in allowed.items()}
     served = {"{} . {} . {}".format(*key): endpoints for key, endpoints in routes.frontends.items() if endpoints}
@@ -254,6 +270,7 @@ def build_ruleset(
     }
     elements |= _overlay_elements(routes, allowed) | {"internal": dict.fromkeys(map(str, internal), "")}
     elements |= _host_elements(routes) | _pause_elements(config, routes)
+    elements |= {"quiet": dict.fromkeys(map(str, quiet), ""), "unconfirmed": dict.fromkeys(routes.unconfirmed, "")}
     elements["hairpin"] |= {f"{address} . {address}": "" for address in routes.overlay_addresses.values()}
     if routes.tunnel_port is not None:
         elements["node_ports"][f"udp . {routes.tunnel_port}"] = ""

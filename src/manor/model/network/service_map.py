@@ -189,6 +189,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         upcoming_images: sandbox -> the images that its services are about to be restarted with.
         successions: by `SANDBOX/DAEMON`, for databases that are being replaced.
         data_requests: by sandbox, for the projects whose data is being observed.
+        quiet: the sandboxes whose containers may connect only to each other -> the nodes that may not know it yet.
     """
 
     version: Literal[1]
@@ -202,6 +203,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     upcoming_images: dict[_SandboxName, tuple[str, ...]] = {}
     successions: dict[str, Succession] = {}
     data_requests: dict[_SandboxName, DataRequest] = {}
+    quiet: dict[_SandboxName, tuple[str, ...]] = {}
 
     def __post_init__(self) -> None:
         subnets = [node.subnet for node in self.nodes.values() if node.subnet is not None]

@@ -13,7 +13,7 @@ from manor.model.declaration import OF_THE_ROLE, Daemon, Role
 from manor.model.names import name_instance
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.reports import Instance
-from manor.model.responses import Phase
+from manor.model.responses import Phase, QuietInfo
 from manor.model.role_state import RoleState, Setup, Slot
 from manor.model.rules.compose_names import is_compose_service
 from manor.model.rules.nodes import COMPLETED, READY, Node
@@ -57,6 +57,7 @@ class RoleRound:
     why: dict[str, str] = field(default_factory=dict)
     # The count of these daemons is 0 until they may start.
     held_back: set[str] = field(default_factory=set, kw_only=True)
+    quiet: QuietInfo | None = field(default=None, kw_only=True)
 
     wait: Wait | None = None
     # This has the next due time of each command.
@@ -120,6 +121,10 @@ class RoleRound:
         if update is None:
             return self.state.slot if self.state.unproven else None
         return None if update.rollback else update.target
+
+    def is_kept_quiet(self, name: str) -> bool:
+        """Return whether a daemon or scheduled job stays stopped because the role is a quiet copy."""
+        return self.quiet is not None and name in self.quiet.stopped
 
     def say(self, text: str) -> None:
         self.changes.append(f"{self.name}: {text}")

@@ -35,14 +35,32 @@ def note_listening(role: RoleRound) -> None:
     state.listening = listening
 
 
-def is_worker(role: RoleRound, daemon: str) -> bool:
-    """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration."""
+def is_worker(role: RoleRound, daemon: str, *, listens: bool | None = None) -> bool:
+    """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration.
+
+    `listens` replaces what the nodes have observed.
+    """
     if not _is_observable(role, daemon):
         return False
+    if listens is None:
+        listens = role.state.listening.get(daemon, True)
+    return not (listens and (_has_dependents(role, daemon) or bool(_ports(role, daemon))))
+
+
+def has_only_borrowed_ports(role: RoleRound, daemon: str) -> bool:
+    """Return whether nothing suggests a server but the `EXPOSE` of an image that a published service has too."""
+    records = _records(role, daemon)
+    if _has_dependents(role, daemon) or any(record.named_ports for record in records):
+        return False
+    published = (name for name in role.declaration.daemons if is_declared_server(role, name))
+    # Each service has an image of its own name, so only its base and its ports tell that two are the same.
+    images = [(record.image_digests, record.exposed_ports) for name in published for record in _records(role, name)]
+    return any((record.image_digests, record.exposed_ports) in images for record in records)
+
+
+def _has_dependents(role: RoleRound, daemon: str) -> bool:
     is_needed = any(daemon in other.after for other in role.declaration.daemons.values())
-    is_needed |= any(daemon in command.after for command in role.declaration.commands.values())
-    has_clients = is_needed or bool(_ports(role, daemon))
-    return not (has_clients and role.state.listening.get(daemon, True))
+    return is_needed or any(daemon in command.after for command in role.declaration.commands.values())
 
 
 def may_be_same_worker(role: RoleRound, one: str, other: str) -> bool:

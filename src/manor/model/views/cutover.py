@@ -35,7 +35,7 @@ def find_cutovers(
     retired = {*_reported_retired(reports, scheduled), *_draining_on(network, unreported)}
     if network.generation is None or not (retired or running):
         return {}
-    behind = sorted(host for host, report in reports.items() if _is_behind(report, network.generation))
+    behind = sorted(host for host, report in reports.items() if is_behind(report, network.generation))
     cutovers = {}
     for role, part in schedule.roles.items():
         daemons = [daemon for sandbox, daemon in retired if sandbox == (part.sandbox or role)]
@@ -84,6 +84,6 @@ def _draining_on(network: NetworkPart, hosts: Container[str]) -> Iterator[tuple[
             yield service.sandbox, name.partition("/")[2]
 
 
-def _is_behind(report: NodeReport | None, generation: int) -> bool:
+def is_behind(report: NodeReport | None, generation: int) -> bool:
     """Return whether a node may still route by an older generation. A node without lithos routes nothing."""
     return report is None or (report.instances is not None and report.routes_generation < generation)

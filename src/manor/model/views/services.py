@@ -40,6 +40,7 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
     error: str | None = None
     published: list[str] = []  # domains and ports
     maintenance: bool = False
+    kept_quiet: bool | msgspec.UnsetType = msgspec.UNSET  # present while it stays stopped in a quiet copy
     instances: list[InstanceInfo] = []
     job: JobInfo | None = None
     runs: list[RunInfo] | msgspec.UnsetType = msgspec.UNSET  # present while it has any
@@ -58,6 +59,10 @@ def manual_counts(schedule: Schedule, project: str) -> dict[str, Override]:
 def _manual_counts(state: RoleState | None) -> dict[str, Override]:
     overrides = state.overrides if state is not None else {}
     return {service: override for service, override in overrides.items() if override.count is not None}
+
+
+def _kept_quiet(role: RoleInfo) -> list[str]:
+    return role.quiet.stopped if role.quiet else []
 
 
 class ClusterServices(msgspec.Struct, frozen=True, dict=True):
@@ -101,6 +106,8 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
             if pause is not None and name in services:
                 services[name].manual_count = 0
                 services[name].scaled_by = pause.by or None
+        for name in services.keys() & _kept_quiet(role):
+            services[name].kept_quiet = True
         for run in list_runs(self.nodes, role.sandbox or project, services):
             if (service := services.get(run.service)) is not None:
                 service.runs = [*(service.runs or ()), run]
@@ -125,6 +132,7 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
         instances = [instance for instance in self.instances if (instance.role, instance.daemon) == (project, name)]
         states, unplaced = {instance.state for instance in instances}, role.unplaced.get(name, 0)
         manual = _manual_counts(scheduled).get(name)
+        is_meant_to_run = not (manual and manual.count == 0) and name not in _kept_quiet(role)
         error = next((instance.error for instance in instances if instance.error and instance.state != "ready"), None)
         state: ServiceState = "running" if instances else "stopped"
         if looping := [instance for instance in instances if instance.crash_loop]:
@@ -146,9 +154,9 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
             state = "completed"
             if scheduled.completed[name].has_failed:
                 state, error = "failing", "it has failed, and its restart policy leaves it stopped"
-        elif not instances and role.waits_for and not (manual and manual.count == 0):
+        elif not instances and role.waits_for and is_meant_to_run:
             state, error = "starting", f"waits for {role.waits_for}"
-        elif not instances and scheduled and scheduled.will_start(name) and not (manual and manual.count == 0):
+        elif not instances and scheduled and scheduled.will_start(name) and is_meant_to_run:
             state = "starting"
         routes = [route for route in self.schedule.routes if route.service == f"{project}/{name}"]
         return ServiceStatus(

@@ -21,6 +21,10 @@ POLL_S: Final = 0.25  # for the return of dead nodes
 _HEALTHY_POLL_S: Final = 1.0  # as often as cantal is polled
 
 
+class _QuietPart(msgspec.Struct):
+    quiet: dict[str, object] = {}
+
+
 class ServiceMapWriter(FileWriter):
     """Keeps STORAGE_DIR/services.json current. The file survives a reboot, so names resolve before an election.
 
@@ -44,6 +48,7 @@ class ServiceMapWriter(FileWriter):
         self._dead: set[str] = set()
         self._living_peers: set[str] = set()
         self._corrections: dict[str, dict[str, bool]] = {}
+        self._flushed_quiet: set[str] = set()
 
     def want(self, envelope: Envelope) -> None:
         """Take the schedule that is now in force."""
@@ -111,3 +116,11 @@ class ServiceMapWriter(FileWriter):
             raise
         if standby != self._path:
             standby.unlink(missing_ok=True)
+        self._flush_if_quiet_changed(text)
+
+    def _flush_if_quiet_changed(self, text: bytes) -> None:
+        """Keep a copy quiet after a power loss. lithos has the map by now, so it does not wait for the disk."""
+        quiet = set(msgspec.json.decode(text, type=_QuietPart).quiet) if text else set()
+        if quiet - self._flushed_quiet:
+            write_whole(self._path, text, durable=True)
+        self._flushed_quiet = quiet

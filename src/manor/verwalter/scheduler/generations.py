@@ -1,18 +1,21 @@
 """Number the service maps, so that a retiring instance learns when no node uses it any more. No I/O.
 
-A client likewise learns when every node routes to a service that was down.
+A client likewise learns when every node routes to a service that was down, and when it has isolated a quiet copy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 
 from manor.lithos import process_config as lithos
 from manor.model.round_input import InputNode
 
 
 def number_map(
-    services: Mapping[str, lithos.Service], parents: Sequence[lithos.ServiceMap], nodes: Mapping[str, InputNode]
+    services: Mapping[str, lithos.Service],
+    parents: Sequence[lithos.ServiceMap],
+    nodes: Mapping[str, InputNode],
+    quiet: Set[str] = frozenset(),
 ) -> tuple[int, int]:
     """Return the new map's generation, and the oldest that a living node has applied."""
     living = [node for node in nodes.values() if node.state != "dead"]
@@ -20,6 +23,7 @@ def number_map(
     generation = max((parent.generation for parent in parents), default=0)
     pairs = ((before, services.get(name)) for parent in parents for name, before in parent.services.items())
     is_changed = any(_affects_draining(before, after) or _has_come_up(before, after) for before, after in pairs)
+    is_changed |= any(parent.quiet.keys() != quiet for parent in parents) if parents else bool(quiet)
     if is_changed or max(applied, default=0) > generation:  # the latter comes from another side of a partition
         generation = max([generation, *applied]) + 1
     return generation, min(applied, default=0)

@@ -84,7 +84,7 @@ def _volume_state(in_force: Envelope | None) -> dict[str, Any]:
     data = None if in_force is None else in_force.data
     return {
         key: found_at(data, "state", "_cluster", key) or {}
-        for key in ("volumes", "deleted_volumes", "volume_operations")
+        for key in ("volumes", "deleted_volumes", "volume_operations", "quiet_copies")
     }
 
 

@@ -32,6 +32,7 @@ from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
 from manor.verwalter.scheduler.instance_names import with_instance_names
 from manor.verwalter.scheduler.pauses import with_pause
+from manor.verwalter.scheduler.quiet_nodes import list_quiet
 from manor.verwalter.scheduler.release_ips import SIDES, assign_releases, keep_protection
 
 T = TypeVar("T")
@@ -91,9 +92,10 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
             with contextlib.suppress(ValueError):
                 if "data_request" in part:
                     data_requests[sandbox] = msgspec.convert(part["data_request"], DataRequest)
-    if not declared and not errors and not successions and not data_requests:
+    if not (declared or errors or successions or data_requests or data.get("quiet")):
         return {}
     parents = _previous_maps(round_input.parents)
+    quiet = list_quiet(data, parents, round_input.nodes)
     previous = _first_wins(parent.services for parent in parents)
     declared = {name: _with_moves(service, previous.get(name), round_input.now) for name, service in declared.items()}
     has_overlay = any(declaration.networks for declaration in declared.values())
@@ -157,7 +159,7 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
     nodes = _nodes(round_input.nodes, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
         errors["all roles"] = f"only {len(lithos.SUBNET_NUMBERS)} nodes get a subnet; forget the dead ones"
-    generation, confirmed = number_map(services, parents, round_input.nodes)
+    generation, confirmed = number_map(services, parents, round_input.nodes, quiet.keys())
     result = lithos.ServiceMap(
         version=1,
         nodes=nodes,
@@ -169,6 +171,7 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
         upcoming_images=upcoming,
         successions=successions,
         data_requests=data_requests,
+        quiet=quiet,
     )
     held = [route for parent in round_input.parents for route in Schedule(parent).routes]
     wanted = (route for name in services for route in declared[name].routes)

@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 
 from manor.model import cluster_actions
-from manor.model.actions import Action, SetMaintenance, VersionChange
+from manor.model.actions import Action, AllowOutbound, SetMaintenance, StartQuietly, VersionChange
 from manor.model.allowed_domains import is_exact_domain
 from manor.model.cluster_actions import AllowDomain, NodeAction, OperationAction, VolumeAction
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
@@ -54,6 +54,13 @@ def read_role_action(document: Mapping[str, Any]) -> Action:
     if isinstance(action, SetMaintenance) and len((action.page or "").encode()) > PAGE_BYTES_MAX:
         _refuse_field("page")
     return action
+
+
+def read_quiet_action(document: Mapping[str, Any]) -> AllowOutbound | StartQuietly | None:
+    """Read an action on a quiet copy, or return None for any other. Raises ActionRefused."""
+    if document.get("action") == StartQuietly.name():
+        return _convert(document, StartQuietly, _role_fallback)
+    return _convert(document, AllowOutbound, _role_fallback) if document.get("action") == AllowOutbound.name() else None
 
 
 def read_cluster_action(document: Mapping[str, Any]) -> AllowDomain | NodeAction | VolumeAction | OperationAction:

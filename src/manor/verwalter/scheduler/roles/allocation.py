@@ -67,7 +67,7 @@ class Allocator:
         role.wanted, role.hosts, role.held_back = {}, {}, set()
         starting = role.declaration.daemons.keys() if role.state.preparing_ts is None else needed_first(role)
         for key, daemon in role.declaration.daemons.items():
-            self._settle_count(role, key, daemon, starts=key in starting)
+            self._settle_count(role, key, daemon, starts=key in starting and not role.is_kept_quiet(key))
 
     def place(self, role: RoleRound) -> dict[str, Placed]:
         state, daemons = role.state, role.declaration.daemons
@@ -114,7 +114,7 @@ class Allocator:
                 role.why[key] = by if override.count is not None else "declared"
         if stopped:
             role.held_back.add(key)
-            role.why[key] = role.waits_for or "no majority here"
+            role.why[key] = "a quiet copy" if role.is_kept_quiet(key) else role.waits_for or "no majority here"
         elif key in role.wanted:
             role.wanted[key] = completion.without_completed(role, key, role.wanted[key])
 

@@ -251,7 +251,7 @@ def start_due(role: RoleRound) -> None:
             continue
         due = due_time(command, role.now)
         known = role.state.cron.get(name)
-        is_paused = role.state.pause_of(name) is not None
+        is_paused = role.state.pause_of(name) is not None or role.is_kept_quiet(name)
         if (next_at := next_time(command, role.now)) is not None:
             role.wake(next_at)
             if not is_paused:

@@ -15,6 +15,7 @@ from manor.model.cluster_actions import AllowDomain
 from manor.model.ingress.maintenance import EVERY_SERVICE, Maintenance
 from manor.model.ingress.protection import KEEP_PROTECTION
 from manor.model.overtaking import Checked
+from manor.model.quiet_copy import allowing_command
 from manor.model.responses import Phase
 from manor.model.role_state import (
     AdvancingUpdate,
@@ -311,6 +312,8 @@ def _set_count(role: RoleRound, name: str | None, count: int | str | None, actio
         raise ActionRefused(f"unknown daemon `{name}`; known are {', '.join(role.declaration.daemons) or 'none'}")
     if count != "auto" and not (isinstance(count, int) and 0 <= count <= COUNT_MAX):
         raise ActionRefused(f"count `{count}` is not a number from 0 to {COUNT_MAX}, nor `auto`")
+    if count not in (0, "auto"):
+        _refuse_if_kept_quiet(role, name)
     database = one_writer.pinned_database(role, name)
     if database is not None and isinstance(count, int) and count > 1:
         raise ActionRefused(one_writer.scaling_refusal(name, database))
@@ -322,6 +325,12 @@ def _set_count(role: RoleRound, name: str | None, count: int | str | None, actio
     )
     role.state.overrides = {**role.state.overrides, name: override}
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
+
+
+def _refuse_if_kept_quiet(role: RoleRound, daemon: str) -> None:
+    if role.is_kept_quiet(daemon):
+        remedy = f"first run `manor start -p {role.name} {daemon}`, or `{allowing_command(role.name)}`"
+        raise ActionRefused(f"`{daemon}` stays stopped in this quiet copy; {remedy}")
 
 
 def _switch_schedule(role: RoleRound, command: str, count: int | str | None, by: str) -> str:

@@ -90,6 +90,7 @@ class _Details(RolePart, frozen=True, kw_only=True):
     missing_daemons: dict[str, str]
     given_up: dict[str, str] | None
     restart_error: str | None
+    quiet: responses.QuietInfo | None
     with_: list[str] = msgspec.field(name="with")
 
     # `scheduler/services.py` derives the service map from these.
@@ -231,6 +232,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
         setup_only=role.is_setup_release(state.version),
         given_up=_given_up(role),
         restart_error=state.restart_error,
+        quiet=role.quiet,
         maintenance_services=sorted(filter(state.maintenance.covers, declaration.daemons)),
         asset_sources=asset_sources(role),
         declared_by="release" if role.from_release else None,

@@ -53,7 +53,7 @@ from manor.verwalter.scheduler.roles import (
     volume_actions,
     volume_operations,
 )
-from manor.verwalter.scheduler.roles.action_reader import read_cluster_action, read_role_action
+from manor.verwalter.scheduler.roles.action_reader import read_cluster_action, read_quiet_action, read_role_action
 from manor.verwalter.scheduler.roles.allocation import Allocator
 from manor.verwalter.scheduler.roles.data_checks import follow_data
 from manor.verwalter.scheduler.roles.database_stores import expire_permission, note_stores
@@ -65,6 +65,7 @@ from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
+from manor.verwalter.scheduler.roles.quiet_copies import QuietCopies
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.replication_round import replicate_volumes
 from manor.verwalter.scheduler.roles.shared_failures import note_shared_failure
@@ -140,6 +141,7 @@ class _Round:
         self.next_run = self.now + 86_400_000
         self.nodes: dict[str, Node] = {}
         self.ports = PortAllocator(self.rounds, self.cluster, self.now)
+        self.quiet = QuietCopies(self.cluster, self.rounds.values())
         self.deployed = {host: node.report.schedule if node.report else None for host, node in self.input.nodes.items()}
         self.only_parent = self.parents[0].hash if len(self.parents) == 1 else None
         self.up_to_date = frozenset(host for host, hash in self.deployed.items() if hash and hash == self.only_parent)
@@ -341,6 +343,11 @@ class _Round:
         return ActionResult(message=text)
 
     def _apply_to_role(self, name: str, document: Mapping[str, Any]) -> str:
+        if (on_copy := read_quiet_action(document)) is not None:
+            self._require_majority()
+            text = self.quiet.apply(on_copy)
+            self._log_action(on_copy, text)
+            return text
         role = self.rounds.get(name) or self.removed.get(name)
         if role is not None and (earlier := receipts.earlier_response(role.state, document)) is not None:
             return earlier
@@ -350,9 +357,10 @@ class _Round:
             known = ", ".join(f"`{other}`" for other in self.names)
             raise ActionRefused(f"unknown role `{name}`; known are {known}")
         role = self.rounds[name]
-        if not self.majority and role.declaration.in_minority == "keep":
-            raise ActionRefused("this side of the partition has no majority; nothing is decided here")
+        if role.declaration.in_minority == "keep":
+            self._require_majority()
         action = read_role_action(document)
+        self.quiet.mark_role(role)
         text = operator_actions.apply(role, action)
         receipts.record_response(role.state, document, text)
         if role.state.removed is not None:
@@ -363,14 +371,17 @@ class _Round:
         return text
 
     def _apply_to_volume(self, action: cluster_actions.VolumeAction | cluster_actions.OperationAction) -> str:
-        if not self.majority:
-            raise ActionRefused("this side of the partition has no majority; nothing is decided here")
+        self._require_majority()
         if isinstance(action, cluster_actions.OperationAction):
             return volume_operations.apply(self._coordinator(), action, self.rounds.values())
         # An operation waits for an earlier lock, so its holder must be able to finish.
         if not isinstance(action, cluster_actions.RenewVolumeLock | cluster_actions.UnlockVolume):
             volume_operations.require_idle([action.volume], self.cluster.volume_operations)
         return self._volume_actions().apply(action)
+
+    def _require_majority(self) -> None:
+        if not self.majority:
+            raise ActionRefused("this side of the partition has no majority; nothing is decided here")
 
     def _log_action(self, action: Action, text: str) -> None:
         author = f" (by {action.by})" if action.by else ""
@@ -400,9 +411,11 @@ class _Round:
         coordinator = self._coordinator()
         coordinator.renew_leases()
         self._volume_actions().update_locks(self.wake)
+        self.quiet.delay_swaps(self.newest)
         if self.majority:
             volume_operations.advance(coordinator, self.wake, self._say)
             lift_fences(self.cluster.volumes, self.nodes, self.cluster.volume_operations, self.now, self._say)
+        self.quiet.record_commits()
         follow_copies(self.cluster.volumes, self.nodes, self.now, self._say)
         if self.majority:
             replicate_volumes(self.cluster, self.rounds.values(), self.nodes, self.now, self.wake, self._say)
@@ -451,15 +464,19 @@ class _Round:
             role.wait = Wait(WaitKind.FIRST_PARTNER, undeployed[0])
         else:
             prepare_first(role)
-        self.allocator.count(role)
+        self._count(role)
         if role.state.update is not None:
             declared = role.declaration
             rollout.advance(role)
             # After a rollback, the old release's counts apply again.
             if role.declaration is not declared:
-                self.allocator.count(role)
+                self._count(role)
         elif role.wait is None:
             role.wait = find_stabilization(role)
+
+    def _count(self, role: RoleRound) -> None:
+        self.quiet.mark_role(role)
+        self.allocator.count(role)
 
     def _place(self, role: RoleRound) -> None:
         state = role.state
@@ -560,6 +577,8 @@ class _Round:
             "images": {sandbox: sorted(names) for sandbox, names in sorted(images.items())},
             "jobs": self._jobs(),
         }
+        if copies := self.quiet.in_force():
+            schedule["quiet"] = {sandbox: copy.source for sandbox, copy in sorted(copies.items())}
         schedule["instances"] = instances_of(schedule, self.input)
         schedule["changes"] = self.changes
         schedule["next_run"] = self.next_run

@@ -1,0 +1,55 @@
+"""Tell, before a restore into another project, that it makes a quiet copy, and which services stay stopped."""
+
+from __future__ import annotations
+
+from manor.data.backup.choice.facts import RestorePlan
+from manor.data.volume_operations.access import VolumeAccess
+from manor.deploy.deployment.state import fetch_visible_release
+from manor.model.declaration import Role
+from manor.model.quiet_copy import describe_quiet
+from manor.model.rules.forecast import role_without_nodes
+from manor.model.rules.quiet_copies import find_stopped, new_copy
+from manor.model.schedule_parts import Schedule
+
+
+def copied_project(schedule: Schedule, plan: RestorePlan) -> str:
+    """Return the project of which a restore makes a quiet copy, or nothing.
+
+    A quiet copy's own backups have the same data. They make it quiet again on a cluster that no longer knows it.
+    """
+    for step in plan.steps:
+        if step.snapshot is None:
+            continue
+        source, target = (key.partition("/")[0] for key in (step.snapshot.volume, step.volume))
+        if source != target:
+            return source
+        if step.snapshot.copy_of and target not in schedule.cluster.quiet_copies:
+            return step.snapshot.copy_of
+    return ""
+
+
+def describe_quiet_copy(access: VolumeAccess, plan: RestorePlan) -> list[str]:
+    """Return the plan's warnings; none unless it makes a quiet copy. Raises ClientError."""
+    schedule = access.schedule()
+    source = copied_project(schedule, plan)
+    if not source:
+        return []
+    target = plan.steps[0].volume.partition("/")[0]
+    lines = [describe_quiet(target, source, verb="becomes")]
+    roles = [*schedule.roles_in(source), *schedule.roles_in(target)]
+    copy = new_copy(source, filter(None, map(schedule.state_of, roles)))
+    for name in schedule.roles_in(target):
+        state = schedule.state_of(name)
+        if state is None or not state.slots:
+            continue
+        # Only the leader has the declaration of a role in roles.yaml. None of its daemons runs in a quiet copy.
+        stopped = sorted({*state.slots[state.slot].daemons, *state.cron})
+        if schedule.role(name).declared_by == "release":
+            versions = {slot.version for slot in state.slots.values()}
+            releases = {version: fetch_visible_release(access.connection, name, version) for version in versions}
+            role = role_without_nodes(name, Role(), state, releases, {})
+            role.refresh_role()
+            stopped = find_stopped(role, copy)
+        if stopped:
+            lines.append(f"in {name}, this stops {', '.join(stopped)}")
+    return lines
