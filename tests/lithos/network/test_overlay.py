@@ -1,7 +1,9 @@
 """Containers with `networks`: all ports across nodes, isolation and DNS, with real containers on two nodes."""
 
 import contextlib
+import itertools
 import os
+import select
 import signal
 import socket
 import threading
@@ -273,3 +275,64 @@ def test_a_subnet_that_the_host_already_uses_stops_only_those_who_need_it(lan):
     )
     a.run("ip", "route", "delete", "10.216.0.0/13")
     settle(lan, a, "shop/web.0")
+
+
+@pytest.mark.slow
+def test_a_quiet_copy_reaches_only_its_own_services_and_only_nodes_that_know_that_reach_it(lan):
+    configs = MEMBERS | {"shared": {**SERVER, "networks": ["front", "data"]}}
+    a, b, outsider = lan.node("a", configs), lan.node("b", configs), lan.host("outsider")
+    assert outsider.address == UPSTREAM
+    lan.enter_context(upstream_server(outsider))
+    for node, sandbox in itertools.product((a, b), ("shop", "blog")):
+        node.machine.sandbox(sandbox, **{"network": "routed", "allow-networks": ["data"]})
+    services = {"app": service("front", "data"), "db": service("front"), "cache": service("front", listen=["80/tcp"])}
+    lan.schedule["roles"] = {
+        "shop": {"services": services, "networks": ["data"]},
+        "blog": {"services": {"web": service("data")}, "networks": ["data"]},
+    }
+    lan.place(a, "shop", app="shared", db="front")
+    lan.place(a, "blog", web="shared")
+    lan.place(b, "shop", cache="front")
+    start(lan, a, b)
+    app, _, blog = (settle(lan, a, name) for name in ("shop/app.0", "shop/db.0", "blog/web.0"))
+    cache = settle(lan, b, "shop/cache.0")
+    server = lan.enter_context(outsider.call(socket.create_server, ("", 443)))
+    other_project, db = app.resolve("web.blog"), cache.resolve("db")
+
+    def reaches_outside(client):
+        with client.socket() as connection:
+            return connection.connect_ex((outsider.address, 443)) == 0
+
+    earlier = lan.enter_context(app.socket())
+    earlier.connect((outsider.address, 443))
+    accepted = lan.enter_context(server.accept()[0])
+    assert (app.fetch(other_project), app.lookup("example.test")) == ("blog/web.0", [OUTSIDE])
+
+    # The node `b` is cut off from the leader, and so keeps its map.
+    lan.schedule["quiet"] = {"shop": "production"}
+    lan.publish(a)
+    assert not reaches_outside(app) and reaches_outside(blog) and reaches_outside(cache)
+    assert app.fetch(other_project) == app.fetch(blog.address) == "refused" and app.lookup("example.test") == 2
+    assert app.fetch(db) == "shop/db.0" and cache.fetch(db, timeout=0.5) == "timeout"
+    earlier.send(b"a customer's address")
+    with pytest.raises(ConnectionResetError):
+        earlier.recv(1)
+    assert select.select([accepted], [], [], 0)[0] == []
+
+    def is_confirmed():
+        lan.publish(confirm=True)
+        return lan.schedule["network"]["quiet"] == {"shop": []}
+
+    wait_until(is_confirmed, "both nodes")
+    assert not reaches_outside(cache)
+    assert (cache.fetch(db), app.fetch(app.resolve("cache"))) == ("shop/db.0", "shop/cache.0")
+    assert (a.fetch(db), blog.fetch(blog.resolve("app.shop"))) == ("shop/db.0", "shop/app.0")
+
+    a.machine.sandbox("shop", network="host")
+    refused = a.call(a.machine.run, "lithos_cmd", "--master", a.machine.config, "shop", "fetch")
+    assert "a quiet copy runs nothing on the node's network" in refused.stderr
+    a.machine.sandbox("shop", **{"network": "routed", "allow-networks": ["data"]})
+
+    del lan.schedule["quiet"]
+    lan.publish()
+    assert reaches_outside(app) and (app.fetch(other_project), app.lookup("example.test")) == ("blog/web.0", [OUTSIDE])

@@ -254,10 +254,12 @@ def kill_leftovers(record: Record, host: Host) -> None:
 
 def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int | None, Record]:
     """Return the container's network namespace (None for the host's) and its record with the address."""
+    router = Router(host.config, host.places)
+    if instance.limits.network != "routed":
+        router.refuse_if_quiet(record)
     if instance.limits.network == "bridged":
         namespace, address = make_network(host.config)
         return namespace, msgspec.structs.replace(record, address=address)
-    router = Router(host.config, host.places)
     if instance.limits.network == "routed":
         config = instance.container
         record = msgspec.structs.replace(
