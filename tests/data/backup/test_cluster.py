@@ -121,6 +121,7 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         # Restore, then deploy. The old node may have died between the two backups of a set, which is a hazard.
         manor("backup", "restore", "shop", "-p", "staging", "--yes")
         (project / "site/new").touch()
+        manor("start", "-p", "staging", "--allow-outbound")  # it is a recovery under another name, and not a copy
         manor("deploy", "-p", "staging")
         assert in_db("ls /site", "staging").split() == ["index", "new"]  # it is still files, and `install` is deleted
         assert in_db("touch /data/writable; cat /data/note", "staging") == "first"

@@ -97,6 +97,7 @@ def test_a_project_returns_to_a_moment_and_survives_its_node(tmp_path, monkeypat
         monkeypatch.setenv("PASSWORD", "two")
         manor("deploy", "-p", "staging")
         assert f"reaches:  {moment}" in manor("backup", "restore", "shop", "-p", "staging", "--at", moment, "--yes")
+        manor("start", "-p", "staging", "app")  # a worker
         assert content("staging") == ["1", "and", "1"]
 
         # The database keeps its password, whatever a release says.
