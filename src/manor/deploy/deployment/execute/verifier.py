@@ -171,6 +171,8 @@ def _describe_unsettled(agent: Client, goal: Goal, service: ServiceStatus, error
 
 def _describe_count(goal: Goal, service: ServiceStatus) -> str:
     name = f"{service.project}/{service.service}"
+    if service.kept_quiet:
+        return f"{name}: does not run in a quiet copy"
     if service.state == "job":
         return f"{name}: its schedule is {'paused' if service.manual_count == 0 else 'resumed'}"
     if service.wanted:

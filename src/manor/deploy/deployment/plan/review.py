@@ -18,8 +18,9 @@ from manor.deploy.deployment.plan.steps import Plan
 from manor.deploy.deployment.queries import fetch_roles
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.session import Session
-from manor.http.client import Client, ClientError
+from manor.http.client import Client, ClientError, Refused
 from manor.image_delivery.progress import end_rows, show_row
+from manor.model.quiet_copy import describe_quiet
 from manor.model.schedule_parts import Schedule
 from manor.model.views.services import manual_counts
 
@@ -108,11 +109,23 @@ def check_overrides(connection: Connection, releases: Sequence[BuiltRelease]) ->
     """Warn of the manual settings that will outlast these releases' deployment."""
     roles = fetch_roles(connection)
     for release in releases:
+        if (source := _quiet_source(connection, release.name)) is not None:
+            yield Finding(Severity.NOTICE, describe_quiet(release.name, source))
         if release.name in roles:
             schedule = fetch_schedule(connection)
             yield from check_manual_counts(
                 schedule, release.name, set(release.spec.daemons), set(release.spec.commands)
             )
+
+
+def _quiet_source(connection: Connection, project: str) -> str | None:
+    try:
+        return fetch_schedule(connection).quiet_source(project)
+    except Refused as error:
+        # A new cluster has no schedule yet.
+        if error.status != 404:
+            raise
+        return None
 
 
 def check_manual_counts(
