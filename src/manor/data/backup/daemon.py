@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.data.backup import deferred, drill, due, sets
+from manor.data.backup import deferred, drill, due, late_logins, sets
 from manor.data.backup.continuous import maintenance, service
 from manor.data.backup.continuous.jobs import Job, Outcome
 from manor.data.backup.drill_lock import volumes_being_read
@@ -56,6 +56,13 @@ def load_deferred_dumps(node: Node) -> None:
     for key in waiting:
         with logging_errors(key):
             deferred.load_if_deployed(node, key)
+
+
+def set_late_logins(node: Node) -> None:
+    for key, pin in _own_pins(node, node.schedule()).items():
+        if pin.restored:
+            with logging_errors(key):
+                late_logins.set_if_deployed(node, key)
 
 
 def publish_restore_points(node: Node) -> None:
@@ -261,6 +268,7 @@ TASKS: Final[tuple[Callable[[Node], None], ...]] = (
     _AbandonedLocks().remove,
     EnvUploads().start_if_changed,
     load_deferred_dumps,
+    set_late_logins,
     publish_restore_points,
     take_due_backups,
     _Drills().start_due_drill,

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.data.backup import dumps, isolated
+from manor.data.backup import dumps, isolated, late_logins
 from manor.data.backup.model import Restored, Target, has_passed
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.snapshots import BackupSnapshot, DumpBackup, SnapshotRecord
@@ -102,6 +102,7 @@ def _stage(target: Target) -> None:
             snapshot.apply_owner(files)
             fetched = Restored(files, scratch / "dump", snapshot.method, snapshot.service, 0, snapshot.has_tables)
             dumps.feed(target, fetched)
+            late_logins.request_for_copy(target, snapshot, files)
             remove_tree(data)
             files.rename(data)
         finally:

@@ -29,7 +29,7 @@ from manor.host.kernel import namespaces, netlink, process
 from manor.host.kernel.process import is_alive
 from manor.host.kernel.rtnetlink import Change, change_address
 from manor.host.kernel.watchdog import undoing
-from manor.host.lithos_files.container import DataVolume, ImagePath, Persistent, Volume
+from manor.host.lithos_files.container import DataVolume, ImagePath, Persistent, Tmpfs, Volume
 from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName
 from manor.host.lithos_files.state import Record, RecordStore
 from manor.image_delivery.layers import missing_layers
@@ -159,7 +159,7 @@ def quote_last_line(log: Path) -> str:
 def try_service(
     target: Target,
     service: Instance,
-    volumes: Path,
+    volumes: Path | None,
     log: Path,
     use: Callable[[Record], None] | None = None,
     *,
@@ -168,8 +168,13 @@ def try_service(
     """Run a copy whose named volumes are in the directory `volumes`. Returns why it did not become healthy.
 
     With `use`, call that once it is healthy, and then let it shut down cleanly. After `inspect`, it is killed.
+    Without `volumes`, it runs on the target itself, which no other container may use meanwhile.
     """
-    host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes, target.name)
+    host = prepare(*read_master_config(target.master))
+    if volumes is None:
+        instance = _isolate(_only_with_volume(service, target), target.path.parent, target.path.name)
+    else:
+        instance = _isolate(service, volumes, target.name)
     record = replace(command_record(instance, host), job=_job(target), output=str(log), scratch=True)
 
     def run() -> str | None:
@@ -249,6 +254,20 @@ def _isolate(service: Instance, volumes: Path, restored: str) -> Instance:
     if instance is None:
         raise ManorError("; ".join(finding.text for finding in findings if not finding.warning))
     return instance
+
+
+def _only_with_volume(service: Instance, target: Target) -> Instance:
+    """Return a service that keeps its other volumes in memory, because their real directories are beside this one."""
+
+    def substitute(volume: Volume) -> Volume:
+        if isinstance(volume, DataVolume) and volume.name == target.name:
+            # The directory of a replicated volume has another name.
+            return replace(volume, name=target.path.name, replica_names=())
+        is_stored = isinstance(volume, Persistent) or (isinstance(volume, DataVolume) and not volume.ship)
+        return Tmpfs(user=None, group=None) if is_stored else volume
+
+    volumes = {path: substitute(volume) for path, volume in service.container.volumes.items()}
+    return replace(service, container=replace(service.container, volumes=volumes))
 
 
 def _scratch_volume(volume: Volume, restored: str) -> Volume:

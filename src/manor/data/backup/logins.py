@@ -29,6 +29,7 @@ from manor.host.lithos_files.container import DataVolume
 from manor.host.lithos_files.state import Record, RecordStore
 from manor.host.shell import shell_command
 from manor.host.shell.statuses import NO_SHELL, UNAVAILABLE
+from manor.host.volumes.pending_logins import PendingLogins
 from manor.lithos.process_config import Places, read_master, sandbox_of
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.secrets import BadSecret, decrypt_texts, sandbox_keys
@@ -65,7 +66,7 @@ def deployed_logins(target: Target, key: str) -> DeployedLogins:
     )
 
 
-def may_differ(snapshot: BackupSnapshot, deployed: DeployedLogins, *, is_own: bool) -> bool:
+def may_differ(snapshot: BackupSnapshot | PendingLogins, deployed: DeployedLogins, *, is_own: bool) -> bool:
     """Return whether a backup's database may reject the deployed passwords. `is_own`: it is of this very volume."""
     if not deployed.digest:
         return False
@@ -81,16 +82,29 @@ def without_passwords(volume: Path, directory: str, server: Logins) -> Iterator[
     name, content = server.open_file
     aside = f".{name}.manor"
     with closing_fd(open_beneath_no_symlinks(volume, directory, os.O_DIRECTORY)) as top, contextlib.ExitStack() as undo:
+        # An attempt that was killed has left its file behind, and the database's own is aside already.
+        if _has_content(name, top, content):
+            os.unlink(name, dir_fd=top)
         with contextlib.suppress(FileNotFoundError):
             os.rename(name, aside, src_dir_fd=top, dst_dir_fd=top)
-            undo.callback(_put_back, aside, name, top)
+        undo.callback(_put_back, aside, name, top)
         with open(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=top), "wb") as file:
             # The file may be gone by then, because some images, such as Bitnami's, delete it.
             undo.callback(remove_tree, name, dir_fd=top)
             owner = os.fstat(top)
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
             file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
         yield
+
+
+def _has_content(name: str, directory: int, content: bytes) -> bool:
+    try:
+        with closing_fd(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)) as file:
+            return os.read(file, len(content) + 1) == content
+    except OSError:
+        return False
 
 
 def _put_back(aside: str, name: str, directory: int) -> None:

@@ -31,12 +31,17 @@ from manor.lithos.validation.results import Instance
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Database:
     target: Target
-    # This is the staged copy, in a directory of scratch volumes.
+    # This is the staged copy, in a directory of scratch volumes, or else the target itself.
     volume: Path
+    log: Path
     directory: str
     server: Engine
     # This is true for a PostgreSQL that begins a new timeline.
     recovers: bool
+
+    @property
+    def is_in_place(self) -> bool:
+        return self.volume == self.target.path
 
 
 def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restored, *, sets_logins: bool) -> StagedNotes:
@@ -54,7 +59,12 @@ def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restore
         volumes = restored.data.with_name("started")
         volumes.mkdir()
         database = _Database(
-            target=target, volume=volumes / target.name, directory=directory, server=server, recovers=bool(recovering)
+            target=target,
+            volume=volumes / target.name,
+            log=volumes.with_name("server.log"),
+            directory=directory,
+            server=server,
+            recovers=bool(recovering),
         )
         restored.data.rename(database.volume)
         try:
@@ -69,6 +79,19 @@ def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restore
     if restored.recovery is not None:
         _require_tablespaces(restored.data, restored.recovery.directory)
     return notes
+
+
+def set_logins_in_place(target: Target, service: Instance, former_user: str, log: Path) -> StagedNotes:
+    """Set the logins in a restored volume that no service has used yet. Raises OSError.
+
+    The server's output goes to `log`. A recovery that the restore has requested takes place in this start.
+    """
+    servers = {path: server for path, server in find_servers(target.path).items() if server.logins}
+    if len(servers) != 1:
+        return StagedNotes(login_failure="the volume has several databases" if servers else "")
+    [(directory, server)] = servers.items()
+    database = _Database(target=target, volume=target.path, log=log, directory=directory, server=server, recovers=False)
+    return _start(database, service, None, former_user)
 
 
 def _reserve_timelines(
@@ -104,11 +127,11 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
                 notes = StagedNotes(login_failure=str(error))
 
     variables = logins.open_file_variables(database.target, service, database.directory, server_logins)
-    if database.recovers:
+    if database.recovers or (database.is_in_place and database.server.stream):
         variables |= ISOLATED_VARIABLES
     # Its health check may need the very password, or another service.
     config = replace(service.container, readiness=None, health=None, environ={**service.container.environ, **variables})
-    log = database.volume.parent.with_name("server.log")
+    volumes = None if database.is_in_place else database.volume.parent
     with contextlib.ExitStack() as stack:
         if database.recovers:
             directory = DataDirectory(database.volume, database.directory, 0 if recovery is None else recovery.timeline)
@@ -116,10 +139,10 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
         if former_user is not None:
             stack.enter_context(logins.without_passwords(database.volume, database.directory, server_logins))
         unchecked = replace(service, container=config)
-        failure = isolated.try_service(database.target, unchecked, database.volume.parent, log, use)
+        failure = isolated.try_service(database.target, unchecked, volumes, database.log, use)
     if failure is None:
         return notes
-    failure = f"{service.name.process} does not run on it: {failure}{isolated.quote_last_line(log)}"
+    failure = f"{service.name.process} does not run on it: {failure}{isolated.quote_last_line(database.log)}"
     if recovery is not None:
         remedy = f"deploy the image and settings of that moment, or {OTHER_BACKUP_REMEDY}"
         raise BackupFailed("method", f"cannot replay the WAL, because {failure}; {remedy}")
@@ -161,13 +184,15 @@ def _has_tablespace(data: Path, path: str) -> bool:
 
 
 def _await_connections(database: _Database, container: Record) -> None:
+    # In place, the server first replays all the WAL of the restore.
+    within_s = TRANSFER_WITHIN_S if database.is_in_place else isolated.HEALTHY_WITHIN_S
     started_at = time.monotonic()
     while True:
         # A server that runs without authentication may not listen on any port.
         is_running = _runs_on_it(database, container)
         if is_running and databases.takes_connections(database.target, container, database.server, is_listening=False):
             return
-        _pause(database, container, started_at, isolated.HEALTHY_WITHIN_S)
+        _pause(database, container, started_at, within_s)
 
 
 def _runs_on_it(database: _Database, container: Record) -> bool:
