@@ -11,6 +11,7 @@ from manor.host.lithos_files.container import DataVolume
 from manor.host.volumes.attached import NotAttached, replicated_path
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
 from manor.host.volumes.fence import VolumeFenced, require_unfenced
+from manor.host.volumes.pending_logins import describe_failure, read_pending_logins
 from manor.host.volumes.presence import (
     DiskNotMounted,
     OutdatedCopy,
@@ -29,7 +30,22 @@ from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 
 def require_volumes(instance: Instance, host: Host) -> Instance:
     """Return it with the paths at which its replicated volumes are attached. Raises StartRefused, OSError."""
-    return replace(instance, volumes=tuple(_require(planned, instance, host) for planned in instance.volumes))
+    volumes = tuple(_require(planned, instance, host) for planned in instance.volumes)
+    for planned in volumes if instance.entry.kind == "Daemon" else ():
+        _require_own_logins(planned)
+    return replace(instance, volumes=volumes)
+
+
+def _require_own_logins(planned: PlannedVolume) -> None:
+    """Keep a service off a copied database that still has its source's passwords."""
+    if not isinstance(planned.volume, DataVolume) or planned.host is None:
+        return
+    path = Path(planned.host.path)
+    if (pending := read_pending_logins(path)) is None:
+        return
+    if pending.failure:
+        raise StartRefused(f"volume `{planned.volume.name}`: {describe_failure(path, pending)}")
+    raise StartDelayed(f"volume `{planned.volume.name}`: manor-backup.service is setting its database's passwords")
 
 
 def _require(planned: PlannedVolume, instance: Instance, host: Host) -> PlannedVolume:
