@@ -1,16 +1,23 @@
 """A restored database accepts the passwords that its service is deployed with."""
 
+import os
+
 import pyrage
 import pytest
+from msgspec.structs import replace
 
-from manor.data.backup import databases, inside, restore, take
-from manor.data.backup.logins import try_logins
+from manor.data.backup import databases, inside, isolated, late_logins, restore, take
+from manor.data.backup.logins import try_logins, without_passwords
 from manor.data.backup.model import LoginTrial
+from manor.host.databases import postgres
+from manor.host.kernel.files import remove_tree
+from manor.host.volumes.pending_logins import read_pending_logins
 from manor.lithos.process_config import encrypt_secret
 from tests.data.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database
 from tests.data.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.data.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = r"it's\\ $new"
@@ -145,3 +152,58 @@ def test_mysql_gets_the_deployed_passwords(machine, node, request):  # noqa: F81
     assert restore_and_read_notes(database, snapshot).logins == "`root`, `app`"
     assert database.run("mysql -uapp -ptwo shop -e 'create table t (n int)'").returncode == 0
     assert database.run("mysql -uroot -ps3cret -e 'select 1'").returncode == 1
+
+
+def copy_without_service(database, snapshot, monkeypatch):
+    """Restore a backup as if it were another project's, and the service were not deployed yet."""
+    database.machine.stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(isolated, "services_writing", lambda _: [])
+        target = database.node.target(KEY)
+        with restore.Volume(target.path).staging("transfer") as data:
+            restored = restore.fetch(database.node, snapshot, data.with_name("snapshot"))
+            restore.prepare(database.node, target, replace(snapshot, volume="live/data"), restored, is_drill=False)
+            remove_tree(data)
+            restored.data.rename(data)
+        restore.Volume(target.path).activate("transfer")
+    assert read_pending_logins(target.path) is not None
+    return target.path
+
+
+def test_a_copied_mariadb_gets_its_passwords_before_its_first_start(machine, node, request, monkeypatch):  # noqa: F811
+    start = MARIADB.format(options="").replace("--no-defaults ", "")
+    database = Database(machine, node, request, start, MYSQL, "MARIADB_DATABASE: shop, MARIADB_ROOT_PASSWORD: s3cret")
+    volume = copy_without_service(database, take.back_up(node, KEY), monkeypatch)
+    deploy(database, "PASSWORD: s3cret", "PASSWORD: staging")
+    database.client = 'mariadb -p"$MARIADB_ROOT_PASSWORD" shop -Ne'
+    late_logins.set_if_deployed(node, KEY)
+    assert read_pending_logins(volume) is None and not (volume / "my.cnf").exists()
+    database.start()
+    assert database.run("mariadb -ps3cret -e 'select 1'").returncode == 1
+
+
+def test_a_copy_whose_passwords_cannot_be_set_does_not_start(machine, node, request, monkeypatch):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=""), PSQL, "POSTGRES_PASSWORD: one")
+    volume = copy_without_service(database, take.back_up(node, KEY), monkeypatch)
+    rules = (volume / "pg_hba.conf").read_text()
+    deploy(database, "POSTGRES_PASSWORD: one", "POSTGRES_PASSWORD: two")
+    deploy(database, "/data -c", "/data -c hba_file=/missing -c")
+    late_logins.set_if_deployed(node, KEY)
+    assert (volume / "pg_hba.conf").read_text() == rules
+    machine.start()
+    wait_until(lambda: "cannot set its database's passwords" in str(machine.instances().get("shop/app.0")), "a refusal")
+
+
+@pytest.mark.parametrize("own", [None, "its own rules"])
+def test_an_attempt_that_was_killed_leaves_no_database_open(tmp_path, own):
+    file = tmp_path / "pg_hba.conf"
+    if own is not None:
+        file.write_text(own)
+    if (pid := os.fork()) == 0:
+        with without_passwords(tmp_path, ".", postgres.POSTGRES.logins):
+            os._exit(0)
+    os.waitpid(pid, 0)
+    assert "trust" in file.read_text()
+    with without_passwords(tmp_path, ".", postgres.POSTGRES.logins):
+        assert "trust" in file.read_text()
+    assert [path.read_text() for path in tmp_path.iterdir()] == [own] * (own is not None)

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.data.backup import damage, deferred, dumps, isolated, logins, stored
+from manor.data.backup import damage, deferred, dumps, isolated, late_logins, logins, stored
 from manor.data.backup.content_check import check_staged
 from manor.data.backup.continuous.forks import note_fork
 from manor.data.backup.continuous.later_files import bring_to_moment
@@ -129,6 +129,8 @@ def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Rest
     sets_logins = logins.may_differ(snapshot, deployed, is_own=is_own) or (is_drill and bool(deployed.digest))
     dropped_slots = drop_slots(restored.data)
     notes = prepare_database(target, snapshot, restored, sets_logins=sets_logins)
+    if not is_drill:
+        late_logins.request_if_undeployed(node, target, snapshot, restored.data)
     return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest), dropped_slots=dropped_slots)
 
 

@@ -94,8 +94,8 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
         if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
             source = snapshot.volume.partition("/")[0]
             plan.warnings.append(
-                f"in {key}, a deployed PostgreSQL, MariaDB or MySQL service keeps its own password;"
-                f" all other database users get their passwords from {source}"
+                f"in {key}, a PostgreSQL, MariaDB or MySQL service gets the password of its own login variables;"
+                f" all other database users keep their passwords from {source}"
             )
     require_own_directories(plan.steps)
     plan.hazards += compare_volumes(list(filter(None, chosen.values())), snapshots, request, facts)
