@@ -13,10 +13,12 @@ from manor.config.errors import ManorError, NotFound
 from manor.data.backup.choice.facts import is_selected
 from manor.data.backup.history import UnclearChoice
 from manor.data.backup.protocol import Drill
+from manor.data.backup.restore_plan import NoBackup
 from manor.data.volume_operations.access import VolumeAccess
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.data.volume_operations.backup_sets import back_up_together
 from manor.data.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
+from manor.data.volume_operations.recovered_env import recover_env
 from manor.deploy.client import changes
 from manor.deploy.client.conditions.volumes import backups_listed
 from manor.deploy.client.timeouts import REPORT_ARRIVES_WITHIN_S
@@ -101,7 +103,27 @@ def _restore(context: Context) -> None:
             f"the project `{selected}` is selected here, but these backups are of `{source}`; "
             f"add `-p {selected}` to copy them into it, or `-p {source}` to replace the data of {source}"
         )
-    restore(nodes, name, context.options)
+    try:
+        restore(nodes, name, context.options)
+    except NoBackup:
+        # A project without volumes has only its variables to recover.
+        listing = nodes.list_all(name, stored_only=context.options.stored)
+        volumes = [*listing.continuous.volumes(), *(snapshot.volume for snapshot in listing.snapshots)]
+        if any(is_selected(key, name) for key in volumes) or not _recover_env(context, nodes, name):
+            raise
+        context.warn(f"no volume of {name} has a backup, so only its variables are restored")
+    else:
+        _recover_env(context, nodes, name)
+
+
+def _recover_env(context: Context, nodes: BackupNodes, name: str) -> bool:
+    """Restore the stored variables of a whole project that keeps its name. Return whether it has lacked any."""
+    options = context.options
+    if "/" in name or options.project_name not in (None, name) or options.stored:
+        return False
+    if line := recover_env(nodes, name, from_cluster=options.from_cluster, at=options.at, dry_run=options.dry_run):
+        print(line)
+    return bool(line)
 
 
 def _name_argument(parser: Parser) -> None:
