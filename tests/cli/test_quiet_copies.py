@@ -73,6 +73,15 @@ def test_a_recovery_brings_the_variables_back_unless_the_cluster_has_had_some(sh
     assert stored(shop, "shop") == {}
 
 
+def test_a_cluster_without_a_repository_is_not_searched_for_variables(shop):
+    def without_repository(_node, request):
+        assert not isinstance(request, protocol.ListEnvBackups)
+        return protocol.Response()
+
+    shop.scripts["backup"] = without_repository
+    assert shop.manor("backup restore shop") == 1 and "no backup of `shop`" in shop.output
+
+
 def test_the_manuals_commands_give_the_variables_to_a_renamed_project(shop):
     for command in ("env restore -p shop --yes", "env pull -p shop --yes", "env push -p staging --yes"):
         assert shop.manor(command) == 0, shop.output

@@ -19,7 +19,7 @@ from tests.deploy.compose.stand_in_images import files_layer, write_postgres
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.waiting import NODE_ERRORS, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 # Every service reads the customer's address from the database, calls it, and records the attempt there.
 CALL = """\

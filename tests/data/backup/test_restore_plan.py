@@ -243,6 +243,7 @@ def test_a_shell_that_is_switched_to_staging_does_not_overwrite_production(tmp_p
     restores = []
     monkeypatch.setattr(backup, "_nodes", lambda _: SimpleNamespace(transfer=SimpleNamespace(pins=lambda: [DATA])))
     monkeypatch.setattr(backup, "restore", lambda _nodes, _name, options: restores.append(options.project_name))
+    monkeypatch.setattr(backup, "recover_env", lambda *_, **__: "")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("name: ${STAGE:-blog}\nservices: {db: {image: db}}\n")
     (tmp_path / ".env").write_text("COMPOSE_PROJECT_NAME=staging\n" * (way == ".env"))

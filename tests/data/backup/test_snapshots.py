@@ -39,6 +39,12 @@ def test_a_backup_is_listed_from_its_tags_and_tagged_alike(sample):
     assert tags_of(snapshot.record()) == sample["tags"]
 
 
+def test_the_backup_of_a_quiet_copy_names_the_copied_project():
+    record = msgspec.convert(BY_KIND["FileBackup"] | {"copy_of": "shop"}, SnapshotRecord)
+    [snapshot] = backups_among([Listed(record.id, datetime.now(UTC), record.node, tags_of(record))])
+    assert snapshot.copy_of == "shop"
+
+
 def test_a_listing_keeps_its_keys():
     continuous = {
         "pieces": [],

@@ -224,7 +224,7 @@ def tags_of(snapshot: SnapshotRecord, kind: str = BACKUP_TAG) -> list[str]:
         # The JSON is quoted, because a comma would separate tags.
         tags.append(f"mount={quote(msgspec.json.encode(snapshot.mount))}")
     texts = {"release": snapshot.release, "set": snapshot.set_id, "logins": snapshot.logins, "login": snapshot.login}
-    texts["copy-of"] = snapshot.copy_of
+    texts["copy-of"] = snapshot.copy_of or ""
     tags += [f"{name}={quote(text)}" for name, text in texts.items() if text]
     if snapshot.has_tables is not None:
         tags.append(f"tables={'yes' if snapshot.has_tables else 'no'}")
@@ -264,7 +264,7 @@ def record_of(listed: Listed) -> SnapshotRecord:
         mount=_mount_of(tags.get("mount", "")),
         release=unquote(tags.get("release", "")),
         set_id=unquote(tags.get("set", "")),
-        copy_of=unquote(tags.get("copy-of", "")),
+        copy_of=unquote(tags.get("copy-of", "")) or msgspec.UNSET,
         logins=tags.get("logins", ""),
         login=unquote(tags.get("login", "")),
         has_tables=tags["tables"] == "yes" if "tables" in tags else None,

@@ -104,8 +104,8 @@ class SnapshotFacts(msgspec.Struct, frozen=True, kw_only=True):
     logins: str = ""
     login: str = ""
 
-    # Its project was a quiet copy of this one.
-    copy_of: str = ""
+    # This is set if its project was a quiet copy, and names the copied one.
+    copy_of: str | msgspec.UnsetType = msgspec.UNSET
 
     # `history.trace` sets these two. If it has corrected `time`, `dated` is what the node's clock said.
     stale: bool = False

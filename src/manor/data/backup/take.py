@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
@@ -129,7 +130,7 @@ def describe(node: Node, target: Target) -> SnapshotFacts:
         release=release_of_data(target.schedule, key),
         logins=deployed.digest,
         login=deployed.superuser,
-        copy_of=target.schedule.quiet_source(target.sandbox) or "",
+        copy_of=target.schedule.quiet_source(target.sandbox) or UNSET,
     )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from manor.config.errors import visible
 from manor.data.backup.history import THIS_CLUSTER, format_time
 from manor.data.backup.model import END_OF_TIME_MS, choose_snapshot
-from manor.data.backup.protocol import ListEnvBackups, ReadEnvBackup
+from manor.data.backup.protocol import ListEnvBackups, ReadEnvBackup, ReadStatus
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.deploy.deployment.stored_env import edit_env, fetch_env
 from manor.http.agent_clock import cluster_time
@@ -25,14 +25,15 @@ def recover_env(nodes: BackupNodes, project: str, *, from_cluster: str | None, a
     connection = nodes.transfer.connection
     if from_cluster == THIS_CLUSTER or nodes.transfer.schedule().role(project).is_deployed:
         return ""
+    node = nodes.nearest()
+    # A cluster without an id has no repository.
+    listed = nodes.call(node, ListEnvBackups()).env_backups if nodes.call(node, ReadStatus()).id else []
+    backups = [backup for backup in listed if backup.project == project]
+    if not backups:
+        return ""
     # Removed variables leave tombstones, so what an operator has deleted here does not come back.
     present = fetch_env(connection, project)
     if present.entries:
-        return ""
-    backups = [
-        backup for backup in nodes.call(nodes.nearest(), ListEnvBackups()).env_backups if backup.project == project
-    ]
-    if not backups:
         return ""
     cluster = from_cluster or _cluster_of_data(nodes, project, backups, at)
     backup = choose_env_backup(backups, cluster, at)
@@ -40,7 +41,7 @@ def recover_env(nodes: BackupNodes, project: str, *, from_cluster: str | None, a
         remedy = f"choose one with `manor env restore -p {project}`"
         nodes.transfer.warn(f"the variables of {project} have backups, but none is known to match its data", remedy)
         return ""
-    saved = nodes.call(nodes.nearest(), ReadEnvBackup(backup.id)).env
+    saved = nodes.call(node, ReadEnvBackup(backup.id)).env
     if not dry_run:
         edit_env(connection, project, edit_towards(present, saved.files))
     outcome = "would be restored" if dry_run else "restored"
