@@ -194,6 +194,24 @@ def test_a_copy_whose_passwords_cannot_be_set_does_not_start(machine, node, requ
     wait_until(lambda: "cannot set its database's passwords" in str(machine.instances().get("shop/app.0")), "a refusal")
 
 
+def test_a_killed_attempt_is_completed_although_the_passwords_match(machine, node, request, monkeypatch):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=""), PSQL, "POSTGRES_PASSWORD: one")
+    volume = copy_without_service(database, take.back_up(node, KEY), monkeypatch)
+    rules = (volume / "pg_hba.conf").read_text()
+    deploy(database, "POSTGRES_PASSWORD: one", "POSTGRES_PASSWORD: two")
+    if (pid := os.fork()) == 0:
+        monkeypatch.setattr(isolated, "try_service", lambda *_: os._exit(0))
+        try:
+            late_logins.set_if_deployed(node, KEY)
+        finally:
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0
+    assert (volume / "pg_hba.conf").read_text() != rules
+    deploy(database, "POSTGRES_PASSWORD: two", "POSTGRES_PASSWORD: one")
+    late_logins.set_if_deployed(node, KEY)
+    assert (read_pending_logins(volume), (volume / "pg_hba.conf").read_text()) == (None, rules)
+
+
 @pytest.mark.parametrize("own", [None, "its own rules"])
 def test_an_attempt_that_was_killed_leaves_no_database_open(tmp_path, own):
     file = tmp_path / "pg_hba.conf"

@@ -54,14 +54,16 @@ def set_if_deployed(node: Node, key: str) -> None:
             return
         deployed = logins.deployed_logins(target, node.config().repository.key)
         failure = ""
-        if logins.may_differ(pending, deployed, is_own=False):
+        # An earlier attempt may have been killed while the server's access rules were open. Another one restores them.
+        if pending.setup or logins.may_differ(pending, deployed, is_own=False):
+            pending = replace(pending, setup=_digest_of(target))
+            write_pending_logins(target.path, pending)
             failure = _set_logins(target, service, pending, directory / "logins.log")
         if failure:
             log.error("%s: cannot set the database's passwords: %s", key, failure)
         # As after a restore into a deployed project, only passwords that are known to differ make this an error.
         if failure and pending.logins not in ("", deployed.digest):
-            failed = replace(pending, failure=failure, failed_ts=now_ms(), setup=_digest_of(target))
-            write_pending_logins(target.path, failed)
+            write_pending_logins(target.path, replace(pending, failure=failure, failed_ts=now_ms()))
             return
         # The server's own access rules must be back on the disk before anything may start it.
         sync_file_system(target.path)

@@ -23,10 +23,10 @@ class PendingLogins(msgspec.Struct, frozen=True, kw_only=True):
     # These two fields are those of the backup.
     logins: str = ""
     login: str = ""
-    # Why the last attempt has failed, when, and a digest of the service's settings at the time.
+    # This is a digest of the service's settings in the last attempt, and is empty before the first.
+    setup: str = ""
     failure: str = ""
     failed_ts: int = 0
-    setup: str = ""
 
 
 def read_pending_logins(volume: Path) -> PendingLogins | None:
