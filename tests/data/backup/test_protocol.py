@@ -1,7 +1,10 @@
 """Each operation has its own request."""
 
+import re
 import subprocess
 import sys
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -9,6 +12,7 @@ import pytest
 from manor.data.backup import protocol
 from manor.data.backup.model import LoginTrial
 from manor.data.backup.snapshots import SnapshotRecord
+from manor.data.volume_operations import backup_nodes
 from manor.host.backup_settings import Repository
 
 KEY = "shop/data"
@@ -63,3 +67,12 @@ def test_a_node_refuses_it_in_one_line(operation):
     done = subprocess.run([sys.executable, "-m", "manor.cli.node_calls", "backup"], input=request, capture_output=True)
     [line] = done.stderr.decode().splitlines()
     assert (done.returncode, done.stdout) == (1, b"") and "`snapshot`" in line
+
+
+@pytest.mark.parametrize("request_type", [protocol.Measure, protocol.CheckUsed, protocol.ReadNotes])
+def test_a_slow_step_of_a_restore_says_what_it_waits_for(monkeypatch, request_type):
+    awaited = []
+    monkeypatch.setattr(backup_nodes, "announce_if_slow", lambda waiting: nullcontext(awaited.append(str(waiting))))
+    monkeypatch.setattr(backup_nodes, "_BACKUP", lambda *_: protocol.Response())
+    backup_nodes.call(SimpleNamespace(login="node3"), request_type(volume="shop/data"))
+    assert re.fullmatch("the (size of the backup|check that|result of setting).* on node3", awaited[0])

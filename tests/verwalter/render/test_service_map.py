@@ -1,6 +1,7 @@
 """The service map reaches lithos even when verwalter's disk fails, and follows gossip when there is no leader."""
 
 import asyncio
+import json
 from types import SimpleNamespace
 
 import msgspec
@@ -36,6 +37,17 @@ def test_lithos_reads_the_standby_file_until_the_disk_works_again(tmp_path):
         writing.cancel()
 
     asyncio.run(story())
+
+
+def test_the_map_is_flushed_to_the_disk_only_when_a_copy_becomes_quiet(tmp_path, monkeypatch):
+    flushes = []
+    monkeypatch.setattr("os.fsync", flushes.append)
+    writer, flushed = ServiceMapWriter(tmp_path, "a", Errors()), []
+    for quiet in ({}, {"staging": ["a"]}, {"staging": []}, {}):
+        flushes.clear()
+        writer._write(json.dumps({"version": 1, "quiet": quiet}).encode())
+        flushed.append(bool(flushes))
+    assert flushed == [False, True, False, False]
 
 
 def test_a_dead_node_gets_traffic_without_a_new_schedule_while_gossip_calls_it_alive(tmp_path):
