@@ -51,7 +51,7 @@ def test_nothing_that_a_lost_node_or_cluster_had_needs_to_be_searched_for(tmp_pa
 
         repository = sftp_repository(cluster, "node4", tmp_path)
         manor("setup", "node1", "node2", "node3")
-        manor("env", "push", "--yes")
+        wait_for_output("stored;|no value has changed", "env", "push", "--yes")
         (project / ".env").unlink()
         manor("deploy")
         key = re.search(r"recovery key: (\w+)", manor("backup", "enable", *repository, "--window", "off"))[1]
