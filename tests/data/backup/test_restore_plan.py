@@ -228,7 +228,7 @@ def test_the_plan_says_what_is_given_up_and_whose_passwords_apply():
     )
     assert steps(cluster, into="staging", node="b") == {"staging/data": ("a45", "b")}
     warning = plan(cluster, into="staging").warnings[0]
-    assert "service keeps its own password; all other database users get their passwords from shop" in warning
+    assert "its own login variables; all other database users keep their passwords from shop" in warning
 
 
 def test_the_volumes_of_a_node_must_fit_together_and_leave_a_reserve():
@@ -243,6 +243,7 @@ def test_a_shell_that_is_switched_to_staging_does_not_overwrite_production(tmp_p
     restores = []
     monkeypatch.setattr(backup, "_nodes", lambda _: SimpleNamespace(transfer=SimpleNamespace(pins=lambda: [DATA])))
     monkeypatch.setattr(backup, "restore", lambda _nodes, _name, options: restores.append(options.project_name))
+    monkeypatch.setattr(backup, "recover_env", lambda *_, **__: "")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("name: ${STAGE:-blog}\nservices: {db: {image: db}}\n")
     (tmp_path / ".env").write_text("COMPOSE_PROJECT_NAME=staging\n" * (way == ".env"))

@@ -22,6 +22,7 @@ from manor.data.backup.snapshots import ReplayedBase, StoredBackup
 from manor.data.transfer.order import Content
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.data.volume_operations.later_changes import plan_without_later_changes
+from manor.data.volume_operations.quiet_plan import copied_project, describe_quiet_copy
 from manor.data.volume_operations.release_times import fetch_periods
 from manor.data.volume_operations.target_release import TargetRelease
 from manor.data.volume_operations.verify import verify_operation
@@ -70,6 +71,7 @@ class Restore:
             remedy = "see `manor backup list`" if facts.id or facts.snapshots or self.stored_only else NOT_ENABLED
             raise NoBackup(f"{error}; {remedy}") from None
         plan.hazards += unseen
+        plan.warnings += describe_quiet_copy(nodes.transfer, plan)
         nodes.transfer.operations.require_idle(step.volume for step in plan.steps)
         _check_nodes(nodes, plan, facts)
         snapshots = [step.snapshot for step in plan.steps if step.snapshot is not None]
@@ -98,6 +100,7 @@ class Restore:
             reason="a restore",
             steps=steps,
             request=self._digest,
+            copy_of=copied_project(access.schedule(), plan),
             chosen_backups=chosen,
             mounts=mounts,
             releases=restored_releases(plan, facts),
@@ -280,7 +283,6 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
             nodes.transfer.say(f"{step.volume}: dropped the replication slots {slots}; set up their consumers again")
         if notes.logins:
             nodes.transfer.say(f"{step.volume}: the database's logins now have the deployed passwords: {notes.logins}")
-            nodes.transfer.say("to roll back to a release with other passwords, first set those in the database")
         if notes.login_failure:
             doubt = (
                 f"the database in {step.volume} has the backup's passwords, which manor could not replace"

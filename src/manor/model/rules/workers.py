@@ -24,7 +24,7 @@ def note_listening(role: RoleRound) -> None:
         slots = [name for name, slot in state.slots.items() if daemon in slot.daemons]
         if len(slots) > 1 and not role.is_unchanged(daemon):
             continue
-        declared = () if _is_needed(role, daemon) else _ports(role, daemon)
+        declared = () if _has_dependents(role, daemon) else _ports(role, daemon)
         # lithos looks for the ports of a container only if that has an address in the service network.
         seen = [
             _listens(instance, declared)
@@ -46,15 +46,30 @@ def _listens(instance: Instance, declared: Collection[str]) -> bool:
     return any(f"{port}/tcp" in declared for port in instance.open_ports.reachable)
 
 
-def is_worker(role: RoleRound, daemon: str) -> bool:
-    """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration."""
+def is_worker(role: RoleRound, daemon: str, *, listens: bool | None = None) -> bool:
+    """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration.
+
+    `listens` replaces what the nodes have observed.
+    """
     if not _is_observable(role, daemon):
         return False
-    has_clients = _is_needed(role, daemon) or bool(_ports(role, daemon))
-    return not (has_clients and role.state.listening.get(daemon, True))
+    if listens is None:
+        listens = role.state.listening.get(daemon, True)
+    return not (listens and (_has_dependents(role, daemon) or bool(_ports(role, daemon))))
 
 
-def _is_needed(role: RoleRound, daemon: str) -> bool:
+def has_only_borrowed_ports(role: RoleRound, daemon: str) -> bool:
+    """Return whether nothing suggests a server but the `EXPOSE` of an image that a published service has too."""
+    records = _records(role, daemon)
+    if _has_dependents(role, daemon) or any(record.named_ports for record in records):
+        return False
+    published = (name for name in role.declaration.daemons if is_declared_server(role, name))
+    # Each service has an image of its own name, so only its base and its ports tell that two are the same.
+    images = [(record.image_digests, record.exposed_ports) for name in published for record in _records(role, name)]
+    return any((record.image_digests, record.exposed_ports) in images for record in records)
+
+
+def _has_dependents(role: RoleRound, daemon: str) -> bool:
     declaration = role.declaration
     return any(daemon in other.after for other in (*declaration.daemons.values(), *declaration.commands.values()))
 

@@ -56,6 +56,7 @@ class Coordinator:
             backup_times=operation.backup_times,
             mounts=operation.mounts,
             releases=operation.releases,
+            copy_of=operation.copy_of,
         )
         self.operations[id] = self._enter(fresh, Phase.PREPARING)
 
