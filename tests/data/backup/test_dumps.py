@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -17,6 +18,7 @@ from manor.data.backup.model import BackupFailed, DumpDeferred, ServiceNotDeploy
 from manor.data.backup.protocol import BackUp
 from manor.host.databases import postgres
 from manor.host.databases.dump_check import DumpCheck
+from manor.host.databases.mysql import MYSQL
 from manor.host.volumes.disk.volume import Volume
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
@@ -51,6 +53,18 @@ def store(node, dump):  # noqa: F811
     (node.stored / KEY).mkdir(parents=True, exist_ok=True)
     (node.stored / KEY / "20261224T180000Z.dump").write_bytes(dump)
     return stored.list_stored(node)[0]
+
+
+def test_a_dump_waits_for_a_server_that_has_opened_no_port_after_a_slow_start(tmp_path, monkeypatch):
+    pings = [1, 1, 0]
+    monkeypatch.setattr(isolated, "STAYS_UP_S", 0)
+    monkeypatch.setattr(dumps, "find_servers", lambda _: {".": MYSQL})
+    monkeypatch.setattr(databases, "listening_sockets", lambda _: [])
+    monkeypatch.setattr(databases, "processes", lambda *_: [7])
+    monkeypatch.setattr(databases, "is_starting", lambda _: False)
+    monkeypatch.setattr(databases.inside, "run", lambda *_, **__: SimpleNamespace(status=pings.pop(0)))
+    assert dumps._wait_until_serving(None, SimpleNamespace(main_pid=7), tmp_path) == {".": MYSQL}
+    assert pings == []
 
 
 @pytest.mark.system

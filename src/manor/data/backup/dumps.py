@@ -177,6 +177,7 @@ def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict
         servers = find_servers(volume)
         is_main = all(container.main_pid in databases.processes(container, one) for one in servers.values())
         is_up = (is_listening or (is_main and age_s >= isolated.STAYS_UP_S)) and not databases.is_starting(container)
-        if is_up and all(databases.takes_connections(target, container, server) for server in servers.values()):
+        takes_connections = partial(databases.takes_connections, target, container, is_listening=is_listening)
+        if is_up and all(map(takes_connections, servers.values())):
             return servers
     raise BackupFailed("method", f"the database takes no connections after {age_s:.0f} s")
