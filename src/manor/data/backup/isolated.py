@@ -5,11 +5,9 @@ There, the name of any service leads to the copy itself.
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import os
 import re
-import signal
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -17,28 +15,23 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.config.errors import ManorError
-from manor.config.polling import wait_for
 from manor.config.program_errors import without_middle
 from manor.data.backup.model import Target
+from manor.data.backup.scratch_container import POLL_S as POLL_S
+from manor.data.backup.scratch_container import ScratchContainer, isolate, remove_job
 from manor.host.container.launch import LaunchFailed
-from manor.host.container.pid_one import discards_signal
 from manor.host.databases.detection.commands import Command
 from manor.host.databases.engines import SERVERS
-from manor.host.kernel import namespaces, netlink, process
-from manor.host.kernel.process import is_alive
+from manor.host.kernel import namespaces, netlink
 from manor.host.kernel.rtnetlink import Change, change_address
 from manor.host.kernel.watchdog import undoing
-from manor.host.lithos_files.container import DataVolume, ImagePath, Persistent, Volume
-from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName
-from manor.host.lithos_files.state import Record, RecordStore
+from manor.host.lithos_files.container import DataVolume, Persistent
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.state import Record
 from manor.image_delivery.layers import missing_layers
 from manor.lithos.errors import StartRefused
-from manor.lithos.events import RunProbe
 from manor.lithos.instance.database_claims import find_claims, find_data_paths
-from manor.lithos.instance.health_checks import Prober
-from manor.lithos.instance.host import Host, prepare
-from manor.lithos.instance.start import Request, command_record, kill_leftovers, remove, start
+from manor.lithos.instance.host import prepare
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.validation.machine_config import Alternate, read_configured
 from manor.lithos.validation.resolve import has_secrets, resolve_instance
@@ -49,9 +42,6 @@ from manor.model.role_state import Setup
 HEALTHY_WITHIN_S: Final = 300.0
 # A service without a health check counts as healthy if it runs for this long.
 STAYS_UP_S: Final = 15.0
-STOPS_WITHIN_S: Final = 300.0
-POLL_S: Final = 0.2
-_PROBE_INTERVAL_MAX_S: Final = 5.0
 _FAILURE: Final = re.compile("|".join(engine.failure for engine in SERVERS if engine.failure))
 
 
@@ -169,112 +159,48 @@ def try_service(
 
     With `use`, call that once it is healthy, and then let it shut down cleanly. After `inspect`, it is killed.
     """
-    host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes, target.name)
-    record = replace(command_record(instance, host), job=_job(target), output=str(log), scratch=True)
+    host, instance = prepare(*read_master_config(target.master)), _alone(service, volumes, target.name)
 
     def run() -> str | None:
         netlink.route_to_loopback((), source="127.0.0.1")
         # A health check or a `restore` command may name the service, or a proxy for it, as `PGHOST=db` does.
         change_address(Change.REPLACE, "lo", host.config.service_addresses)
         Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
-        started = start(Request(instance=instance, record=record, scratch_volumes=True), host)
-        try:
-            RecordStore(host.places.records).write(replace(started.record, state="running"))
-            stays_up_s = STAYS_UP_S if use is None else 0
-            failure = asyncio.run(_wait_until_healthy(instance, started.record, host, stays_up_s))
+        with contextlib.closing(ScratchContainer(instance, host, _job(target), log)) as container:
+            failure = container.await_healthy(HEALTHY_WITHIN_S, STAYS_UP_S if use is None else 0)
             if failure is None and inspect is not None:
-                inspect(started.record)
+                inspect(container.record)
             if failure is not None or use is None:
                 return failure
-            use(started.record)
-            return _stop(instance, started.record, started.container.pidfd)
-        except Exited:
-            return "it has exited"
-        finally:
-            kill_leftovers(record, host)
-            os.waitpid(started.container.pid, 0)
-            os.close(started.container.pidfd)
+            use(container.record)
+            return container.stop()
 
-    process.set_child_subreaper()
     network = namespaces.new_network_namespace()
     try:
         with undoing(lambda: remove_containers(target)):
             return namespaces.in_network_namespace(network, run)
+    except Exited:
+        return "it has exited"
     except (StartRefused, LaunchFailed) as error:
         return f"it cannot start: {error}"
     finally:
         os.close(network)
 
 
-def _stop(instance: Instance, record: Record, pidfd: int) -> str | None:
-    number = signal.Signals[f"SIG{instance.container.stop_signal}"]
-    is_deaf = record.main_pid is not None and discards_signal(record.main_pid, number)
-    signal.pidfd_send_signal(pidfd, signal.SIGKILL if is_deaf else number)
-    if not wait_for(lambda: not is_alive(record.init_pid, record.init_start_time), STOPS_WITHIN_S, POLL_S):
-        return f"it does not stop within {STOPS_WITHIN_S:.0f} s"
-    return None
-
-
 def remove_containers(target: Target) -> None:
     """Kill and remove the volume's isolated containers, also those of a process that was killed."""
-    host = prepare(*read_master_config(target.master))
-    for record in RecordStore(host.places.records).read_all()[0]:
-        if record.job == _job(target):
-            kill_leftovers(record, host)
-            remove(record, host, retired=True)
+    remove_job(prepare(*read_master_config(target.master)), _job(target))
 
 
 def _job(target: Target) -> str:
-    return f"drill/{target.sandbox}/{target.name}"
+    return target.job or f"drill/{target.sandbox}/{target.name}"
 
 
-def _isolate(service: Instance, volumes: Path, restored: str) -> Instance:
-    """Return a copy of the service that has scratch volumes and no network.
-
-    `network: host` is the namespace of the thread that starts the container.
-    """
-    config = replace(
-        service.container,
-        kind="CommandOrDaemon",
-        volumes={path: _scratch_volume(volume, restored) for path, volume in service.container.volumes.items()},
-        sysctls={name: value for name, value in service.container.sysctls.items() if not name.startswith("net.")},
-        host_network=False,
-        shared_network=None,
-        internal=False,
-        networks=(),
-    )
-    limits = replace(service.limits, network="host", volumes_dir=str(volumes))
-    name = InstanceName(service.name.sandbox, f"{COMMAND_PREFIX}drill", os.getpid())
-    instance, findings = resolve_instance(name, replace(service.entry, after=()), limits, config, service.image)
-    if instance is None:
-        raise ManorError("; ".join(finding.text for finding in findings if not finding.warning))
-    return instance
-
-
-def _scratch_volume(volume: Volume, restored: str) -> Volume:
-    if isinstance(volume, Persistent):
-        return DataVolume()
-    if not isinstance(volume, DataVolume):
-        return volume
-    if volume.ship and volume.name != restored:
-        return ImagePath(path=f"{volume.ship}/{volume.subpath}" if volume.subpath else volume.ship)
-    return replace(volume, adopts=False, ship=None)
-
-
-async def _wait_until_healthy(instance: Instance, record: Record, host: Host, stays_up_s: float) -> str | None:
-    async def call(function: Callable[[], str | None]) -> str | None:
-        return function()
-
-    probes = (probe for probe in (instance.readiness, instance.health) if probe and probe.probe.notify is None)
-    probe, prober, started_at = next(probes, None), Prober(host, call), time.monotonic()
-    while is_alive(record.init_pid, record.init_start_time):
-        age_s = time.monotonic() - started_at
-        if probe is None:
-            if age_s >= stays_up_s:
-                return None
-        elif (done := await prober.run(RunProbe(instance, record, probe, False))).failure is None and not done.waited:
-            return None
-        elif age_s >= max(HEALTHY_WITHIN_S, probe.probe.slow_start_s):
-            return f"it is not healthy after {age_s:.0f} s"
-        await asyncio.sleep(min(max(POLL_S, age_s / 10), _PROBE_INTERVAL_MAX_S))
-    return "it has exited"
+def _alone(service: Instance, volumes: Path, restored: str) -> Instance:
+    """Return a copy of the service that is in no network, and ships no files into the restored volume."""
+    mounts = {
+        path: replace(volume, ship=None) if isinstance(volume, DataVolume) and volume.name == restored else volume
+        for path, volume in service.container.volumes.items()
+    }
+    config = replace(service.container, volumes=mounts, networks=())
+    return isolate(replace(service, container=config), "drill", volumes, writable=())

@@ -104,6 +104,8 @@ class Target:
     master: Path
     # The node is set if the volume is this node's own copy (see `model/volumes/node_copies.py`).
     node: str = ""
+    # This marks the scratch containers that run on copies of the volume. By default, they are those of its drill.
+    job: str = ""
 
     @property
     def key(self) -> str:
