@@ -256,7 +256,7 @@ def test_a_busy_database_is_dumped_and_never_frozen(machine, node, request, monk
     monkeypatch.setattr(paused_copy, "EXPECTED_PAUSE_MAX_S", 0)
     monkeypatch.setattr(paused_copy, "SHORT_COPY_BYTES", 0)
     monkeypatch.setattr(paused_copy, "PASSES", 2)
-    monkeypatch.setattr(paused_copy, "_paused", lambda _: pytest.fail("it was frozen"))
+    monkeypatch.setattr(paused_copy, "_paused", lambda *_: pytest.fail("it was frozen"))
     snapshot = take.back_up(node, KEY)
     assert snapshot.method == "dump"
     database.query("delete from t")

@@ -256,7 +256,7 @@ def test_a_database_that_changes_too_much_is_never_frozen(tmp_path, monkeypatch)
     monkeypatch.setattr(paused_copy, "MAPPED_FILES", {"app.db"})  # so it counts as changed in every pass
     monkeypatch.setattr(paused_copy, "EXPECTED_PAUSE_MAX_S", 0)
     monkeypatch.setattr(paused_copy, "SHORT_COPY_BYTES", 0)
-    monkeypatch.setattr(paused_copy, "_paused", lambda _: pytest.fail("it was frozen"))
+    monkeypatch.setattr(paused_copy, "_paused", lambda *_: pytest.fail("it was frozen"))
     with pytest.raises(BackupFailed, match="changes too much for a short pause; give the volume a dump `command`"):
         methods.capture_files(target, tmp_path)
 

@@ -37,7 +37,7 @@ FREE_BYTES_MIN: Final = 256 << 20
 MAPPED_FILES: Final = frozenset(name for engine in SERVERS if engine.files for name in engine.files.mapped)
 _COARSE_NS: Final = 2_000_000_000
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--inplace")
-_RSYNC_FILES_CHANGED: Final = (23, 24)
+RSYNC_FILES_CHANGED: Final = (23, 24)
 
 Listing = dict[str, tuple[int, int]]  # regular files: size, and time of the last change in ns
 
@@ -60,29 +60,33 @@ def copy_sqlite(target: Target, work: Path) -> Capture | None:
     databases = find_sqlite_files(target.path)
     if not databases:
         return None
-    paths = [path + suffix for path in databases for suffix in ("", "-wal", "-journal")]
-    _copy(target, work, work / "copies", paths)
+    paths = with_sqlite_logs(databases)
+    copy_paused(target, work, work / "copies", paths)
     return Capture("paused", excludes=[*paths, *(f"{path}-shm" for path in databases)])
 
 
+def with_sqlite_logs(databases: Sequence[str]) -> list[str]:
+    return [path + suffix for path in databases for suffix in ("", "-wal", "-journal")]
+
+
 def copy_volume(target: Target, work: Path) -> Capture:
-    _copy(target, work, work / "whole", None)
+    copy_paused(target, work, work / "whole", None)
     return Capture("paused", source=work / "whole")
 
 
 def copy_replaced_file(target: Target, work: Path, path: str) -> bool:
     """Copy a file that is only ever replaced whole, and so needs no pause. Return False if that is not possible."""
-    files = _list_files(target.path, [path])
+    files = list_files(target.path, [path])
     if not files or shutil.disk_usage(work).free < files[path][0] + FREE_BYTES_MIN:
         return False
-    if _rsync(target, work, work / "copies", [path], None).returncode == 0:
+    if run_rsync(target, work, work / "copies", [path], None).returncode == 0:
         return True
     with contextlib.suppress(FileNotFoundError):
         (work / "copies" / path).unlink()
     return False
 
 
-def _list_files(volume: Path, paths: Sequence[str] | None = None) -> Listing:
+def list_files(volume: Path, paths: Sequence[str] | None = None) -> Listing:
     if paths is None:
         walk = os.fwalk(volume)
         paths = [os.path.relpath(f"{directory}/{name}", volume) for directory, _, names, _ in walk for name in names]
@@ -94,12 +98,13 @@ def _list_files(volume: Path, paths: Sequence[str] | None = None) -> Listing:
     return files
 
 
-def _rsync(
-    target: Target, work: Path, copy: Path, paths: Sequence[str] | None, within_s: float | None
+def run_rsync(
+    target: Target, work: Path, copy: Path, paths: Sequence[str] | None, within_s: float | None, *options: str
 ) -> subprocess.CompletedProcess[bytes]:
+    """Copy these files of the volume, or all. Raises subprocess.TimeoutExpired."""
     selection = ["--delete"] if paths is None else ["--from0", "--files-from=-", "--delete-missing-args"]
     return subprocess.run(
-        [*_RSYNC, *selection, "files/", f"{copy}/"],
+        [*_RSYNC, *selection, *options, "files/", f"{copy}/"],
         input=b"\0".join(os.fsencode(f"./{path}") for path in paths or ()),
         capture_output=True,
         timeout=within_s,
@@ -107,31 +112,41 @@ def _rsync(
     )
 
 
-def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -> None:
-    rsync = partial(_rsync, target, work, copy, paths)
-    size = sum(size for size, _ in _list_files(target.path, paths).values())
+def copy_paused(
+    target: Target, work: Path, copy: Path, paths: Sequence[str] | None, *, strict_pause_s: float | None = None
+) -> None:
+    """Copy these files of the volume, or all, as they are at one moment. Raises CannotCopy.
+
+    With `strict_pause_s`, the containers are thawed after that time, and the pass then does not count.
+    """
+    expected_s = EXPECTED_PAUSE_MAX_S if strict_pause_s is None else strict_pause_s / 2
+    thawed_after_s = strict_pause_s or PAUSE_MAX_S + 2
+    rsync = partial(run_rsync, target, work, copy, paths)
+    size = sum(size for size, _ in list_files(target.path, paths).values())
     if shutil.disk_usage(work).free < size + FREE_BYTES_MIN:
         raise CannotCopy("full", f"a copy of the database needs {(size + FREE_BYTES_MIN) >> 20} MiB free in {work}")
     bytes_max, errors = None, b""
     for _ in range(PASSES):
-        settled = _settled_files(_list_files(target.path, paths))
+        settled = settled_files(list_files(target.path, paths))
         started_at = time.monotonic()
-        if (done := rsync(None)).returncode not in (0, *_RSYNC_FILES_CHANGED):
+        if (done := rsync(None)).returncode not in (0, *RSYNC_FILES_CHANGED):
             errors = done.stderr
             break
         if bytes_max is None:
-            bytes_max = max(size * EXPECTED_PAUSE_MAX_S / (time.monotonic() - started_at), SHORT_COPY_BYTES)
-        copied, size = size, _mark_changed(copy, _list_files(target.path, paths), settled)
+            bytes_max = max(size * expected_s / (time.monotonic() - started_at), SHORT_COPY_BYTES)
+        copied, size = size, mark_changed(copy, list_files(target.path, paths), settled)
         if size > bytes_max:
             if size > copied / 2:  # more passes would not catch up
                 break
             continue
         try:
-            with _paused(cgroups_using(target)):
-                before = _list_files(target.path, paths)
-                if (size := _mark_changed(copy, before, settled)) <= bytes_max:
+            groups, frozen_at = cgroups_using(target), time.monotonic()
+            with _paused(groups, thawed_after_s):
+                before = list_files(target.path, paths)
+                if (size := mark_changed(copy, before, settled)) <= bytes_max:
                     done = rsync(PAUSE_MAX_S)
-                    if done.returncode == 0 and _list_files(target.path, paths) == before:
+                    was_frozen = not groups or time.monotonic() - frozen_at < thawed_after_s
+                    if done.returncode == 0 and was_frozen and list_files(target.path, paths) == before:
                         return
                     errors = done.stderr
         except subprocess.TimeoutExpired:
@@ -146,12 +161,12 @@ def is_settled(file_time_ns: int, now_ns: int) -> bool:
     return abs(now_ns - file_time_ns) > _COARSE_NS
 
 
-def _settled_files(files: Listing) -> Listing:
+def settled_files(files: Listing) -> Listing:
     now_ns = time.time_ns()
     return {path: entry for path, entry in files.items() if is_settled(entry[1], now_ns)}
 
 
-def _mark_changed(copy: Path, files: Listing, settled: Listing) -> int:
+def mark_changed(copy: Path, files: Listing, settled: Listing) -> int:
     """Have the next pass copy the files that may have changed, and return their size."""
     total = 0
     for path, (size, changed_ns) in files.items():
@@ -175,13 +190,15 @@ def cgroups_using(target: Target) -> list[str]:
 
 
 @contextlib.contextmanager
-def _paused(groups: Sequence[str]) -> Iterator[None]:
-    """Freeze cgroups, as far as possible. A child thaws them, also if this process is killed or hangs."""
-    layout = cgroups.layout()
-    with undoing(lambda: _thaw(groups, layout), PAUSE_MAX_S + 2):
+def _paused(groups: Sequence[str], within_s: float) -> Iterator[None]:
+    """Freeze cgroups, as far as possible. A child thaws them after `within_s`, and if this process is killed."""
+    layout, deadline = cgroups.layout(), time.monotonic() + within_s
+    with undoing(lambda: _thaw(groups, layout), within_s):
         for group in groups:
             with contextlib.suppress(OSError):
-                cgroups.freeze(group, at=layout, within_s=2.0)
+                # After the deadline, the child would no longer thaw it.
+                if time.monotonic() < deadline:
+                    cgroups.freeze(group, at=layout, within_s=2.0)
         yield
 
 
