@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import secrets
 import shutil
@@ -24,6 +23,7 @@ from manor.image_delivery.times import format_times
 from manor.image_delivery.upload import BegunDelivery, wanted_ranges
 from manor.model.path_names import ROLE
 from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.api.relay_session import RelaySession
 from manor.verwalter.api.scopes import project_in_path
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
 
@@ -31,27 +31,12 @@ PATH: Final = "/v1/builds/{project}"
 SESSIONS_MAX: Final = 16
 
 
-class _Session:
-    """A connection to manor-build@.service. Closing it ends the build."""
+class _Session(RelaySession):
+    """A connection to manor-build@.service."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self.writer, self._lock = reader, writer, asyncio.Lock()
-        self._expiry: asyncio.TimerHandle | None = None
+        super().__init__(reader, writer, "build")
         self.imports: dict[str, asyncio.Task[str]] = {}
-
-    def renew(self) -> None:
-        if self._expiry is not None:
-            self._expiry.cancel()
-        self._expiry = asyncio.get_running_loop().call_later(protocol.LEASE_S, self.writer.transport.abort)
-
-    async def exchange(self, body: bytes) -> bytes:
-        async with self._lock:
-            self.writer.write(protocol.frame(body))
-            with contextlib.suppress(OSError, EOFError):
-                if (size := int.from_bytes(await self._reader.readexactly(4))) <= protocol.MESSAGE_BYTES_MAX:
-                    return await self._reader.readexactly(size)
-            self.writer.transport.abort()
-            raise HttpProblem(410, "the build has ended; deploy again")
 
     async def export(self, message: protocol.Export) -> bytes:
         reply = msgspec.msgpack.decode(await self.exchange(msgspec.msgpack.encode(message)), type=protocol.Reply)
