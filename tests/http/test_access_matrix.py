@@ -47,6 +47,9 @@ PROJECT_WRITES = {
     "/v1/builds/{project}/{id}": "{}",
     "/v1/builds/{project}/{id}/close": "{}",
     "/v1/builds/{project}/{id}/import": "{}",
+    "/v1/rehearsals/{project}": "{}",
+    "/v1/rehearsals/{project}/{id}": "{}",
+    "/v1/rehearsals/{project}/{id}/close": "{}",
 }
 DELETE_VOLUME = "/v1/delete_volume"  # needs a right that no role has; see test_volume_deletion.py
 LIMIT = ("shop", "*er")  # the second also matches `_cluster`

@@ -27,6 +27,13 @@ class VariableSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     is_service_file: bool = False
 
 
+class RehearsalLine(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A line of a rehearsal's report; see `rehearsal/summary.py`."""
+
+    text: str
+    is_warning: bool = False
+
+
 class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the deploying computer reported. Outside a git repository there is only the deployer and the time.
 
@@ -46,6 +53,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
         new_values: by service, the variables and secret files with a value that the release before did not have.
         image_inputs: by name, a digest of all that an image was built from; see `assemble/kept_images.py`.
+        rehearsal: the report of the rehearsal that came before its deployment, if there was one.
     """
 
     deployer: str
@@ -68,6 +76,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     guarantees: str | None = None
     new_values: dict[str, list[str]] = {}
     image_inputs: dict[str, str] = {}
+    rehearsal: list[RehearsalLine] = []
 
     @property
     def has_stored_env(self) -> bool:

@@ -6,6 +6,7 @@ An engine is one row of `ROWS`. The rows with an `environment` need MANOR_TEST_S
 import contextlib
 import json
 import os
+import shlex
 import subprocess
 import tempfile
 from pathlib import Path
@@ -16,6 +17,10 @@ import pytest
 from manor.data.backup import databases, dumps, inside, logins, restore, take
 from manor.data.backup.content_check import check_staged, require_used
 from manor.data.backup.model import BackupFailed, LoginTrial
+from manor.data.backup.paused_copy import CannotCopy
+from manor.data.rehearsal import volumes
+from manor.data.rehearsal.databases import ServerReader
+from manor.data.rehearsal.inventory import Inventory
 from manor.host.databases.engines import SERVERS, servers_named
 from manor.host.databases.schema import Unobservable
 from manor.host.databases.survey import current_in, survey, table_sizes
@@ -27,6 +32,7 @@ from manor.lithos.master.bootstrap import read_master_config
 from tests.data.backup.places import node_at
 from tests.data.backup.test_dumps import declare, store
 from tests.data.backup.test_node import KEY, configure
+from tests.data.rehearsal import tables
 from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.lithos.stores.test_trials import start_node
@@ -43,6 +49,7 @@ class Row(NamedTuple):
     write: str
     read: str
     migrate: str = ""
+    client: str = ""  # runs the SQL in its argument
     environment: str = ""
     is_nightly: bool = False  # otherwise only `make test-backups` runs it
 
@@ -54,6 +61,7 @@ def sql(client, table_options=""):
         "write": f"{client} '{create}; delete from t; insert into t values ({{value}})'",
         "read": f"{client} 'select n from t'",
         "migrate": f"{client} 'alter table t add m int'",
+        "client": client,
     }
 
 
@@ -68,7 +76,7 @@ def key_value(name, options="", **more):
 PSQL = "psql -h 127.0.0.1 -U postgres -v ON_ERROR_STOP=1 -Atqc"
 POSTGRES = Row(
     "PostgreSQL",
-    "files dump logins check schema stream",
+    "files dump logins rows check schema stream",
     """
     if [ ! -s {directory}/PG_VERSION ]; then
         gosu app initdb --no-sync --auth=trust --username=postgres {directory}
@@ -85,7 +93,7 @@ IN_TABLESPACE = (
 MARIADB_OPTIONS = "--no-defaults --datadir={directory} --innodb-log-file-size=4M --skip-name-resolve"
 MARIADB = Row(
     "MariaDB or MySQL",
-    "files dump logins check schema",
+    "files dump logins rows check schema",
     f"""
     [ -d {{directory}}/mysql ] ||
         gosu app mariadb-install-db {MARIADB_OPTIONS} --auth-root-authentication-method=normal --skip-test-db
@@ -221,7 +229,8 @@ def with_capability(capability):
 
 def test_each_capability_of_each_engine_has_a_row():
     def capabilities(engine):
-        names = {name for name in ("files", "memory", "logins", "check", "schema", "stream") if getattr(engine, name)}
+        known = ("files", "memory", "logins", "rows", "check", "schema", "stream")
+        names = {name for name in known if getattr(engine, name)}
         return frozenset(names | {"dump"} if engine.dump.script else names)
 
     declared = {(engine.name, capabilities(engine)) for engine in SERVERS if capabilities(engine)}
@@ -284,6 +293,25 @@ def test_its_dump_is_loaded(machine, request, row):  # noqa: F811
     assert server.read() == 1
 
 
+@with_capability("dump")
+def test_a_rehearsal_loads_a_dump_if_its_files_are_too_busy(machine, request, row, monkeypatch):  # noqa: F811
+    def refuse(*_, **__):
+        raise CannotCopy("method", "it is busy")
+
+    server = Server(machine, request, row)
+    server.write(1)
+    monkeypatch.setattr(volumes, "_find_postgres", lambda _: None)
+    monkeypatch.setattr(volumes.paused_copy, "copy_paused", refuse)
+    [source], _ = volumes.find_sources(server.node, "shop", ["data"])
+    volumes.copy_volume(source, machine.root, copy := machine.root / "copy")
+    server.write(2)
+    server.lithos.stop()
+    remove_tree(server.target.path)
+    copy.rename(server.target.path)
+    server.start()
+    assert server.read() == 1
+
+
 @with_capability("logins")
 def test_its_logins_are_tried_and_set(machine, request, row):  # noqa: F811
     server = Server(machine, request, row)
@@ -291,6 +319,21 @@ def test_its_logins_are_tried_and_set(machine, request, row):  # noqa: F811
     [login] = logins.try_logins(server.node.master, trial).present
     assert logins.set_logins(server.target, server.container, server.engine.logins, "") == f"`{login}`"
     assert logins.try_logins(server.node.master, trial).present == []
+
+
+@with_capability("rows")
+def test_its_lost_rows_are_found(machine, request, row, tmp_path):  # noqa: F811
+    server = Server(machine, request, row)
+    reader = ServerReader(server.target, server.container, server.engine.rows)
+
+    def run(statements):
+        quoted = statements.replace('"', "`") if "mysql" in row.client else statements
+        server.lithos.run(f"{row.client} {shlex.quote(quoted)}")
+
+    run(tables.BEFORE)
+    inventory = Inventory(reader, tmp_path / "inventory")
+    run(tables.MIGRATION)
+    assert inventory.find_changes(reader) == tables.CHANGES
 
 
 @with_capability("check")

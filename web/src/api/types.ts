@@ -646,6 +646,7 @@ export type Origin = {
   guarantees?: string | null
   new_values?: Record<string, Array<string>>
   image_inputs?: Record<string, string>
+  rehearsal?: Array<RehearsalLine>
 }
 
 export type OutputLine = {
@@ -759,6 +760,11 @@ export type Protection = {
 }
 
 export type ProtectionLevel = "continuous" | "none" | "off-site" | "same disk" | "saved file" | "second node"
+
+export type RehearsalLine = {
+  text: string
+  is_warning?: boolean
+}
 
 export type ReleaseInfo = {
   version: string

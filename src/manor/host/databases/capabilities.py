@@ -25,6 +25,8 @@ class Files(Struct, frozen=True, kw_only=True):
     mapped: tuple[str, ...] = ()  # written through mmap, which need not change a file's time
     find_tables: Callable[[int], Iterable[str]] | None = None  # directory -> what holds or leads to users' tables
     lineage_bytes: int = 0  # so many at the start of the control file are equal in all copies of one database
+    # A file in the data directory, and the lines to append to it in a copy that runs alone and is then thrown away.
+    scratch_settings: tuple[str, bytes] | None = None
 
 
 class Memory(Struct, frozen=True, kw_only=True):
@@ -91,6 +93,50 @@ class Logins(Struct, frozen=True, kw_only=True):
     are_roles: bool = False
 
 
+class Table(Struct, frozen=True, kw_only=True):
+    """A table with users' rows."""
+
+    database: str
+    name: str
+    # This is the table as the `from` clause of a query names it.
+    source: str
+    columns: tuple[str, ...]
+    # These columns are the primary key.
+    key: tuple[str, ...] = ()
+    # The stamp changes whenever a row does. It is empty if the engine has no cheap way to tell.
+    stamp: str = ""
+    # With a stamp, each column has an id. It differs for a column that has taken another's name, or got another type.
+    column_ids: tuple[str, ...] = ()
+    # The script `watch_locks` prints these for the table and its partitions.
+    lock_ids: tuple[str, ...] = ()
+
+
+class Selection(Struct, frozen=True):
+    """The columns to read of each row of a table.
+
+    A row is one line of fields with tabs between them: the columns of `key` in full, a checksum of each in `values`
+    (nothing for NULL), and `0`. An empty line ends the table.
+    """
+
+    table: Table
+    key: tuple[str, ...]
+    values: tuple[str, ...]
+
+
+class Rows(Struct, frozen=True, kw_only=True):
+    """Its tables can be compared before and after a migration; see `data/rehearsal/inventory.py`."""
+
+    # This script prints each `Table` as a line of JSON.
+    list_tables: str
+    # This script runs the SQL on its input in the database that its argument names.
+    client: str
+    # This returns the SQL that prints a selection.
+    select: Callable[[Selection], str]
+    # This script runs until it is killed. Several times a second, it prints the time in seconds and the tables that are
+    # locked against writes, as `LOCK_ID`, or as `LOCK_ID!` if reads have to wait too.
+    watch_locks: str = ""
+
+
 NO_DUMP: Final = Dump()
 
 
@@ -129,6 +175,7 @@ class Engine(Struct, frozen=True, kw_only=True):
     memory: Memory | None = None
     dump: Dump = NO_DUMP
     logins: Logins | None = None
+    rows: Rows | None = None
     ping: str = ""  # a script that exits with 1 while the server takes no connections
     check: str = ""  # a script that prints the name of the check, then what is corrupt
     schema: str = ""  # a script that describes the schema

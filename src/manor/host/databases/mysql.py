@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.host.databases.capabilities import Dump, Engine, Files, Load, Logins
+from manor.host.databases.capabilities import Dump, Engine, Files, Load, Logins, Rows, Selection
 from manor.host.databases.files import list_entries, open_files
 from manor.host.kernel.rooted_paths import read_inside
 from manor.host.shell import shell_script
@@ -38,6 +38,15 @@ def _find_parts(pid: int) -> Iterator[str]:
 def _load(load: Load) -> None:
     load.feed()
     load.run(shell_script("mysql_after_load"))
+
+
+def _select(selection: Selection) -> str:
+    def as_text(column: str) -> str:
+        return "concat(`" + column.replace("`", "``") + "`)"
+
+    keys = (f"ifnull(hex({as_text(column)}), '')" for column in selection.key)
+    checksums = (f"ifnull(crc32({as_text(column)}), '')" for column in selection.values)
+    return f"select {', '.join([*keys, *checksums, '0'])} from {selection.table.source}; select '';\n"
 
 
 MYSQL: Final = Engine(
@@ -71,6 +80,7 @@ MYSQL: Final = Engine(
         open_file=("my.cnf", b"[mysqld]\nskip-grant-tables\n"),
         home_variables=("MYSQL_HOME", "MARIADB_HOME"),
     ),
+    rows=Rows(list_tables=shell_script("mysql_tables"), client=shell_script("mysql_query"), select=_select),
     ping=shell_script("mysql_ping"),
     check=shell_script("mysql_check"),
     schema=shell_script("mysql_schema"),

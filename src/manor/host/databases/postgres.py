@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from manor.config.errors import ManorError
 from manor.config.program_errors import without_middle
-from manor.host.databases.capabilities import Dump, Engine, Files, Load, Logins
+from manor.host.databases.capabilities import Dump, Engine, Files, Load, Logins, Rows, Selection
 from manor.host.databases.files import list_entries, read_start
 from manor.host.shell import shell_script
 
@@ -289,6 +289,18 @@ def _unquote(word: str) -> str:
     return word[1:-1].replace(quote * 2, quote) if quote in "'\"" else word
 
 
+# --- its rows ---------------------------------------------------------------------------------------------------------
+
+
+def _select(selection: Selection) -> str:
+    def as_text(column: str) -> str:
+        return '"' + column.replace('"', '""') + '"::text'
+
+    checksums = (f'hashtext({as_text(column)} collate "C")' for column in selection.values)
+    fields = ", ".join([*map(as_text, selection.key), *checksums, "0"])
+    return f"copy (select {fields} from {selection.table.source}) to stdout (null ''); select '';\n"
+
+
 POSTGRES: Final = Engine(
     name="PostgreSQL",
     markers=("PG_VERSION",),
@@ -310,6 +322,8 @@ POSTGRES: Final = Engine(
         has_linked_log=True,
         find_tables=_find_tables,
         lineage_bytes=8,  # the system identifier
+        # A copy has no standby to wait for. To flush all its files at the start would delay production's commits.
+        scratch_settings=("postgresql.auto.conf", b"\nfsync = off\nsynchronous_standby_names = ''\n"),
     ),
     dump=Dump(
         programs=("pg_dump",),
@@ -331,6 +345,12 @@ POSTGRES: Final = Engine(
         ),
         superuser_variables=("POSTGRES_USER", "POSTGRESQL_USERNAME", "POSTGRESQL_USER", "POSTGRES_USERNAME"),
         are_roles=True,
+    ),
+    rows=Rows(
+        list_tables=shell_script("postgres_tables"),
+        client=shell_script("postgres_query"),
+        select=_select,
+        watch_locks=shell_script("postgres_locks"),
     ),
     ping=shell_script("postgres_ping"),
     check=shell_script("postgres_check"),

@@ -93,7 +93,7 @@ def load_into_empty(volume: Path, aside: Path, load: Callable[[], None]) -> None
 
 def _set_aside(volume: Path, path: str, kept: Path) -> None:
     """Replace a database with an empty file of the same owner."""
-    with _parent_of(volume, path) as (parent, name):
+    with parent_of(volume, path) as (parent, name):
         status = os.lstat(name, dir_fd=parent)
         for suffix in _SUFFIXES:
             with contextlib.suppress(FileNotFoundError):
@@ -104,7 +104,7 @@ def _set_aside(volume: Path, path: str, kept: Path) -> None:
 
 
 def _put_back(volume: Path, path: str, kept: Path) -> None:
-    with _parent_of(volume, path) as (parent, name):
+    with parent_of(volume, path) as (parent, name):
         for suffix in _SUFFIXES:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(f"{name}{suffix}", dir_fd=parent)
@@ -113,7 +113,7 @@ def _put_back(volume: Path, path: str, kept: Path) -> None:
 
 
 @contextlib.contextmanager
-def _parent_of(volume: Path, path: str) -> Iterator[tuple[int, str]]:
+def parent_of(volume: Path, path: str) -> Iterator[tuple[int, str]]:
     """Yield a file's directory and name. The service is running, so no link is followed."""
     directory, name = os.path.split(path)
     with closing_fd(open_beneath_no_symlinks(volume, directory or ".", os.O_PATH)) as parent:
@@ -158,7 +158,7 @@ def _check(directory: str) -> int:
 
     os.chown(directory, _NOBODY, _NOBODY)
     os.chdir(directory)
-    _confine(_NOBODY, _NOBODY)
+    confine(_NOBODY, _NOBODY)
     database = sqlite3.connect("/database")
     for pragma in ("integrity_check", "quick_check"):  # the first needs the application's collations and functions
         try:
@@ -207,7 +207,7 @@ def _is_closed_in_wal_mode(name: str) -> bool:
         return file.read(19)[18:] == b"\2" and not os.path.exists(f"{name}-wal")
 
 
-def _confine(user: int, group: int) -> None:
+def confine(user: int, group: int) -> None:
     """Become that user, without capabilities, and see only the working directory."""
     libc = ctypes.CDLL(None, use_errno=True)
     os.chroot(".")
@@ -226,7 +226,7 @@ def _print_fingerprint(directory: int, name: str) -> None:
     os.close(directory)
     if os.geteuid() == 0:
         owner = os.lstat(name)
-        _confine(owner.st_uid, owner.st_gid)
+        confine(owner.st_uid, owner.st_gid)
     for _ in range(_ATTEMPTS):
         changed_ns = os.stat(name).st_ctime_ns
         # An ordinary reader would create the log. This one takes no lock, so the file must not change meanwhile.

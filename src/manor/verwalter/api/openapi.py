@@ -32,7 +32,7 @@ class Operation(NamedTuple):
 
 _CERTIFICATES: Final = list[models.CertificateInfo]
 
-# Left out: node reports, image delivery and the proxy to cantal.
+# Left out: node reports, image delivery, rehearsals and the proxy to cantal.
 OPERATIONS: Final = {
     "/v1/health": Operation("Check that this daemon responds", models.Ok),
     "/v1/openapi": Operation("This API as an OpenAPI document", dict[str, Any]),

@@ -32,6 +32,7 @@ from manor.verwalter.api.projects import ProjectHandlers
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.recovery import recover
 from manor.verwalter.api.redacted_responses import redacting
+from manor.verwalter.api.rehearsals import RehearsalApi
 from manor.verwalter.api.schedule_changes import ScheduleChanges
 from manor.verwalter.api.scopes import role_in_body, role_in_path, roles_in_body
 from manor.verwalter.api.shipped_conflicts import LISTING_BYTES_MAX, ShippedConflicts
@@ -167,6 +168,7 @@ def routes(
         Route("GET", "/v1/audit", redacted(anywhere(blocking(logs.audit))), "a"),
         *(certificates.routes(forwarding) if certificates is not None else ()),
         *(env.routes() if env is not None else ()),
+        *RehearsalApi().routes(forwarding),
         Route("GET", "/v1/whoami", sessions.whoami, "-"),
         Route("POST", "/v1/login", sessions.log_in, "-"),
         Route("POST", "/v1/logout", sessions.log_out, "-"),
