@@ -20,6 +20,7 @@ from manor.deploy.compose.extension import (
 from manor.deploy.compose.generated import CanaryOnlyUpdate, RoleEntry, ShareStep, WatchEntry
 from manor.deploy.compose.parser.model import Data, Diagnostics, Project
 from manor.deploy.compose.parser.readers import suggest
+from manor.deploy.compose.parser.short_syntax import parse_boolean
 from manor.deploy.compose.yaml_output import as_document
 from manor.model.declaration import parse_share
 from manor.model.network.service_map import MAX_WAIT_S_MAX
@@ -40,6 +41,10 @@ def with_update_options(role: RoleEntry, project: Project, diagnostics: Diagnost
     )
     if extension.get("env", "local") not in ("local", "cluster"):
         diagnostics.error(project.at("x-manor", "env"), "invalid `env`; write `cluster` or `local`")
+    try:
+        has_rehearsal_rule(project)
+    except ValueError as error:
+        diagnostics.error(project.at("x-manor", "rehearse"), str(error))
     options = reader.mapping(extension.get("update"), _PATH, keys_of(UpdateOptions), "{ watch: alert }")
     release: Data = {"daemons": {}, "commands": {}, "role": role}
     if (watch := reader.watch(options)) != WatchEntry():
@@ -54,6 +59,12 @@ def with_update_options(role: RoleEntry, project: Project, diagnostics: Diagnost
             remedy = "set `deploy.replicas` on one, unless `manor scale` has added some"
             diagnostics.warn(project.at(*_PATH, "steps"), f"{problem}; {remedy}")
     return dict(as_document(release))
+
+
+def has_rehearsal_rule(project: Project) -> bool:
+    """Return whether each release with a migration is to be rehearsed. Raises ValueError."""
+    extension = project.data.get("x-manor")
+    return isinstance(extension, dict) and parse_boolean(str(extension.get("rehearse", False)))
 
 
 class _Reader:

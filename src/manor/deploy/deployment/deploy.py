@@ -94,6 +94,14 @@ def _deploy(
         elif not (options.pull or options.keep_tags):
             review.report(check_moved_tags(releases))
 
+        # Rehearse, also in a dry run. That uploads the images, and its hazards join those of the plan.
+        if options.rehearse or any(release.has_rehearsal_rule for release in releases):
+            from manor.deploy.deployment.rehearsal import rehearse
+
+            plans = [
+                rehearse(session, change, plan, options, review) for change, plan in zip(changes, plans, strict=True)
+            ]
+
         # Confirm. Nothing has changed so far.
         confirm_plans(session, changes, plans, options, review)
         if options.dry_run:

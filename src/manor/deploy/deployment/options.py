@@ -46,4 +46,5 @@ class DeployOptions(ChangeOptions, frozen=True, kw_only=True):
     keep_tags: bool = False  # `--pull missing` or `--pull never`
     remove_orphans: bool = False
     backup: bool = False
+    rehearse: bool = False
     show: str | None = None

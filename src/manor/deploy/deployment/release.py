@@ -77,6 +77,8 @@ class BuiltRelease:
     unused_images: Collection[str] = field(default=(), kw_only=True)
     # The digests that the running release lacks; see `assemble/layer_keys.py`.
     stored_digests: Mapping[str, str | None] = field(default_factory=dict, kw_only=True)
+    # Its Compose file has `x-manor.rehearse`.
+    has_rehearsal_rule: bool = field(default=False, kw_only=True)
 
     def with_spec(self, spec: ReleaseSpec) -> Self:
         return replace(self, spec=spec)

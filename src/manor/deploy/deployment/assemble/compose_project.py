@@ -24,6 +24,7 @@ from manor.deploy.compose.build_access import build_credentials
 from manor.deploy.compose.current_tags import CurrentTags
 from manor.deploy.compose.parser.model import Diagnostics, Project
 from manor.deploy.compose.service import Service
+from manor.deploy.compose.update_options import has_rehearsal_rule
 from manor.deploy.compose.yaml_output import dump
 from manor.deploy.deployment.assemble import compose_checks
 from manor.deploy.deployment.assemble.architectures import describe_restriction
@@ -266,7 +267,10 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     review.report(findings)
     review.report(check_image_settings(project, release))
     review.report(check_secret_files(project, release))
-    return with_lost_variables(dataclasses.replace(release, orphans=compiled.kept_orphans), project, facts)
+    release = dataclasses.replace(
+        release, orphans=compiled.kept_orphans, has_rehearsal_rule=has_rehearsal_rule(project)
+    )
+    return with_lost_variables(release, project, facts)
 
 
 def _build_pinned(compiled: Compilation, builder: _Builder, review: Review) -> BuiltRelease:

@@ -1,0 +1,35 @@
+import pytest
+
+from manor.config.errors import ConfigError
+from manor.deploy.compose.update_options import has_rehearsal_rule
+from manor.deploy.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep
+from manor.deploy.deployment.rehearsal import needs_rehearsal
+from tests.deploy.compose.test_compiler import Compiled
+
+MIGRATION = (ServiceStep(Action.RUN_JOB, "migrate"),)
+COMPOSE = "services: { web: { image: x } }\n"
+
+
+@pytest.mark.parametrize(
+    ("plan", "if_asked", "by_rule"),
+    [
+        (Plan("shop", ReleaseStep(), MIGRATION), True, True),
+        (Plan("shop", None, MIGRATION), True, True),
+        (Plan("shop", ReleaseStep()), True, False),
+        (Plan("shop"), False, False),
+    ],
+)
+def test_the_rule_applies_only_to_migrations(plan, if_asked, by_rule):
+    assert needs_rehearsal(plan, is_asked=True, has_rule=False) is if_asked
+    assert needs_rehearsal(plan, is_asked=False, has_rule=True) is by_rule
+    assert not needs_rehearsal(plan, is_asked=False, has_rule=False)
+
+
+@pytest.mark.parametrize(("value", "expected"), [("true", True), ("false", False), ('"${UNSET:-true}"', True)])
+def test_the_rule_is_a_boolean(tmp_path, value, expected):
+    assert has_rehearsal_rule(Compiled(tmp_path, f"{COMPOSE}x-manor: {{ rehearse: {value} }}").project) is expected
+
+
+def test_another_value_of_the_rule_is_refused_at_its_place(tmp_path):
+    with pytest.raises(ConfigError, match=r":2:12: .*`always` is not a boolean"):
+        Compiled(tmp_path, f"{COMPOSE}x-manor: {{ rehearse: always }}")
