@@ -51,6 +51,7 @@ def _arguments(parser: Parser) -> None:
     add_hazard_options(parser, "an older commit, or data that a service would not find")
     add_allow_empty(parser)
     add = parser.add_argument_group("Compose projects").add_argument
+    add("--rehearse", action="store_true", help="first try the release on an isolated copy of the project's data")
     add("--remove-orphans", action="store_true", help="stop services that are no longer in the file")
     add(
         "--show",
@@ -88,6 +89,8 @@ def deploy(options: DeployOptions, display: Display) -> int:
     directory, project = manifest
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
+    if options.rehearse:
+        raise NoProject(f"--rehearse needs a Compose project, and {directory / FILE} names roles; leave it out")
     roles = NativeRoles(options, directory, wanted_roles(project, list(options.roles)))
     _change(await_session(), roles, options)
     return 0
