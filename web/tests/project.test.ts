@@ -192,6 +192,24 @@ test("a phone shows a failing service above the graphs, and one outcome for a re
   await page.unrouteAll({ behavior: "ignoreErrors" })
 })
 
+test("a release shows the report of its rehearsal", async (t) => {
+  const { page, server } = await visit(t, null, PROJECT)
+  const rehearsal = [
+    { text: "migrate passed in 3.7 s" },
+    { text: "db: `orders`: 2 of 30 rows deleted", is_warning: true },
+  ]
+  await page.route("**/v1/projects/shop", async (route) => {
+    const json = await (await route.fetch()).json()
+    json.releases[0].origin.rehearsal = rehearsal
+    await route.fulfill({ json })
+  })
+  await page.goto(`${server.url}/project?name=shop`)
+  await page.getByText("rehearsed on a copy of the data, with 1 warning").click()
+  await page.getByText("migrate passed in 3.7 s").waitFor()
+  await page.locator("p.warning", { hasText: "2 of 30 rows deleted" }).waitFor()
+  await page.unrouteAll({ behavior: "ignoreErrors" })
+})
+
 test("a restart is not called a rollback, and marks no instance as a new version", async (t) => {
   const { page, server, world } = await visit(t, null, PROJECT)
   world.report({ kind: "unplaceable", role: "shop", message: "volume `data` is gone" })

@@ -1,4 +1,4 @@
-/** The facts of one release: its commit, changes, result, and the verdict of the watch. */
+/** The facts of one release: its commit, changes, result, rehearsal, and the verdict of the watch. */
 import type { Evidence, ReleaseInfo, Verdict } from "../api/types.ts"
 import { listed, plural, time } from "../lib/format.ts"
 import { Prose } from "./prose.tsx"
@@ -36,6 +36,24 @@ export function Changes({ release: { changes, follows } }: { release: ReleaseInf
     <div class="small soft breaks" title={`${follows ? `Since ${follows}: ` : ""}${texts.join(", ")}`}>
       {listed(texts, CHANGES_MAX)}
     </div>
+  )
+}
+
+export function Rehearsal({ release: { origin } }: { release: ReleaseInfo }) {
+  const lines = origin?.rehearsal ?? []
+  if (lines.length === 0) return null
+  const warnings = lines.filter((line) => line.is_warning).length
+  return (
+    <details class="small breaks">
+      <summary class={warnings ? "warning" : "soft"}>
+        rehearsed on a copy of the data{warnings ? `, with ${plural(warnings, "warning")}` : ""}
+      </summary>
+      {lines.map(({ text, is_warning }) => (
+        <p key={text} class={is_warning ? "warning" : undefined}>
+          <Prose text={text} />
+        </p>
+      ))}
+    </details>
   )
 }
 

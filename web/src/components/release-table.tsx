@@ -3,7 +3,7 @@ import { useState } from "preact/hooks"
 import type { Project, ReleaseInfo } from "../api/types.ts"
 import { time } from "../lib/format.ts"
 import { ActionButton } from "./dialog.tsx"
-import { Changes, ReleaseName, Result, WatchVerdict } from "./release-details.tsx"
+import { Changes, Rehearsal, ReleaseName, Result, WatchVerdict } from "./release-details.tsx"
 
 const SHOWN_AT_FIRST = 5
 
@@ -45,6 +45,7 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
                   <td>
                     <Result release={release} />
                     {release.verdict && <WatchVerdict verdict={release.verdict} result={release.result} />}
+                    <Rehearsal release={release} />
                   </td>
                   <td class="right">{role.update === null && <RollBack name={name} release={release} />}</td>
                 </tr>
