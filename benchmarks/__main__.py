@@ -35,6 +35,7 @@ BENCHMARKS = (
     "volume_move",
     "replicated_volume",
     "backup",
+    "rehearsal",
     "recovery",
     "recovery_week",
     "service_network",

@@ -22,6 +22,7 @@ MARKS = {
     "crashing_release": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "recovery": (pytest.mark.alone("cluster"), pytest.mark.timeout(1800)),
     "recovery_week": (pytest.mark.timeout(600),),
+    "rehearsal": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "replicated_volume": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
 }
