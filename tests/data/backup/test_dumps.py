@@ -16,9 +16,8 @@ from manor.data.backup.inside import containers_using
 from manor.data.backup.loader import first_error
 from manor.data.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.data.backup.protocol import BackUp
-from manor.host.databases import postgres
+from manor.host.databases import mysql, postgres
 from manor.host.databases.dump_check import DumpCheck
-from manor.host.databases.mysql import MYSQL
 from manor.host.volumes.disk.volume import Volume
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
@@ -58,12 +57,12 @@ def store(node, dump):  # noqa: F811
 def test_a_dump_waits_for_a_server_that_has_opened_no_port_after_a_slow_start(tmp_path, monkeypatch):
     pings = [1, 1, 0]
     monkeypatch.setattr(isolated, "STAYS_UP_S", 0)
-    monkeypatch.setattr(dumps, "find_servers", lambda _: {".": MYSQL})
+    monkeypatch.setattr(dumps, "find_servers", lambda _: {".": mysql.MYSQL})
     monkeypatch.setattr(databases, "listening_sockets", lambda _: [])
     monkeypatch.setattr(databases, "processes", lambda *_: [7])
     monkeypatch.setattr(databases, "is_starting", lambda _: False)
     monkeypatch.setattr(databases.inside, "run", lambda *_, **__: SimpleNamespace(status=pings.pop(0)))
-    assert dumps._wait_until_serving(None, SimpleNamespace(main_pid=7), tmp_path) == {".": MYSQL}
+    assert dumps._wait_until_serving(None, SimpleNamespace(main_pid=7), tmp_path) == {".": mysql.MYSQL}
     assert pings == []
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from manor.http.client import Client
 from manor.http.trust.tokens import make_token
+from manor.verwalter.api import rehearsals
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.env import EnvHandlers
 from manor.verwalter.api.openapi import OPERATIONS
@@ -25,7 +26,8 @@ def test_the_generated_types_are_up_to_date():
 def test_every_public_route_is_described():
     table = routes(MagicMock(), certificates=CertificateHandlers(None, None), env=EnvHandlers(None, None, None))
     public = {route.pattern for route in table if route.access != "c" and route.pattern.startswith("/v1/")}
-    assert public == OPERATIONS.keys()
+    # Like the delivery of images, a rehearsal is a protocol between the command and the node.
+    assert {pattern for pattern in public if not pattern.startswith(rehearsals.PATH)} == OPERATIONS.keys()
 
 
 @pytest.mark.system
