@@ -22,6 +22,8 @@ PURE_MODULES = (
         "manor.model",
         "manor.config.ports",
         "manor.config.display.format_size",
+        "manor.config.findings.Finding",
+        "manor.config.findings.Severity",
         "manor.config.findings.warning_line",
         "pathlib.PurePosixPath",
     ),
