@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -15,7 +16,7 @@ from manor.data.backup.inside import containers_using
 from manor.data.backup.loader import first_error
 from manor.data.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.data.backup.protocol import BackUp
-from manor.host.databases import postgres
+from manor.host.databases import mysql, postgres
 from manor.host.databases.dump_check import DumpCheck
 from manor.host.volumes.disk.volume import Volume
 from manor.verwalter.backup_files import read_backup_status
@@ -51,6 +52,18 @@ def store(node, dump):  # noqa: F811
     (node.stored / KEY).mkdir(parents=True, exist_ok=True)
     (node.stored / KEY / "20261224T180000Z.dump").write_bytes(dump)
     return stored.list_stored(node)[0]
+
+
+def test_a_dump_waits_for_a_server_that_has_opened_no_port_after_a_slow_start(tmp_path, monkeypatch):
+    pings = [1, 1, 0]
+    monkeypatch.setattr(isolated, "STAYS_UP_S", 0)
+    monkeypatch.setattr(dumps, "find_servers", lambda _: {".": mysql.MYSQL})
+    monkeypatch.setattr(databases, "listening_sockets", lambda _: [])
+    monkeypatch.setattr(databases, "processes", lambda *_: [7])
+    monkeypatch.setattr(databases, "is_starting", lambda _: False)
+    monkeypatch.setattr(databases.inside, "run", lambda *_, **__: SimpleNamespace(status=pings.pop(0)))
+    assert dumps._wait_until_serving(None, SimpleNamespace(main_pid=7), tmp_path) == {".": mysql.MYSQL}
+    assert pings == []
 
 
 @pytest.mark.system
@@ -242,7 +255,7 @@ def test_a_busy_database_is_dumped_and_never_frozen(machine, node, request, monk
     monkeypatch.setattr(paused_copy, "EXPECTED_PAUSE_MAX_S", 0)
     monkeypatch.setattr(paused_copy, "SHORT_COPY_BYTES", 0)
     monkeypatch.setattr(paused_copy, "PASSES", 2)
-    monkeypatch.setattr(paused_copy, "_paused", lambda _: pytest.fail("it was frozen"))
+    monkeypatch.setattr(paused_copy, "_paused", lambda *_: pytest.fail("it was frozen"))
     snapshot = take.back_up(node, KEY)
     assert snapshot.method == "dump"
     database.query("delete from t")

@@ -647,6 +647,7 @@ export type Origin = {
   guarantees?: string | null
   new_values?: Record<string, Array<string>>
   image_inputs?: Record<string, string>
+  rehearsal?: Array<RehearsalLine>
 }
 
 export type OutputLine = {
@@ -764,6 +765,11 @@ export type ProtectionLevel = "continuous" | "none" | "off-site" | "same disk" |
 export type QuietInfo = {
   source: string
   stopped: Array<string>
+}
+
+export type RehearsalLine = {
+  text: string
+  is_warning?: boolean
 }
 
 export type ReleaseInfo = {

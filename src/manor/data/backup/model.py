@@ -106,6 +106,8 @@ class Target:
     node: str = ""
     # These daemons take the place of the deployed ones when the volume gets the content that is being staged.
     next_daemons: Mapping[str, Setup] | None = None
+    # This marks the scratch containers that run on copies of the volume. By default, they are those of its drill.
+    job: str = ""
 
     @property
     def key(self) -> str:

@@ -47,4 +47,5 @@ class DeployOptions(ChangeOptions, frozen=True, kw_only=True):
     remove_orphans: bool = False
     # With None, only a migration makes the deployment save the volumes first.
     backup: bool | None = None
+    rehearse: bool = False
     show: str | None = None
