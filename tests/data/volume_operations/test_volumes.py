@@ -286,7 +286,7 @@ def save_by_command(command, file):
         warn=lambda message, _remedy: said.append(message),
         apply=actions.append,
     )
-    Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=file))
+    Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=file, node=None))
     return "\n".join(said), actions
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 from typing import Final
 from urllib.parse import quote
 
@@ -14,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.config.findings import Finding, Severity
-from manor.deploy.client.wait import clock, retry
+from manor.deploy.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.deploy.deployment.execute.upload import deliver
 from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.options import DeployOptions
@@ -95,18 +96,21 @@ def _run_on_node(session: Session, project: str, node: str, order: Order) -> Rep
     agent, query = session.connection.agent, f"?node={quote(node)}"
     path = f"/v1/rehearsals/{quote(project)}"
     path += "/" + agent.send("POST", path + query, msgspec.to_builtins(order), _Opened).id
+
+    def check(_waited_s: float) -> Outcome[Report]:
+        status = agent.send("POST", path + query, {}, Status)
+        if status.error:
+            end_rows(session.display, {_ROW: "failed"})
+            return Failed(f"{project}: nothing was deployed, because {node} cannot rehearse: {status.error}")
+        if status.report is not None:
+            end_rows(session.display, {_ROW: "done"})
+            return Done(status.report)
+        if status.step:
+            show_row(session.display, _ROW, status.step)
+        return Waiting("the rehearsal", [node], is_shown=True)
+
     try:
-        while True:
-            status = retry(lambda: agent.send("POST", path + query, {}, Status), session.note)
-            if status.error:
-                end_rows(session.display, {_ROW: "failed"})
-                raise DeployFailed(f"{project}: nothing was deployed, because {node} cannot rehearse: {status.error}")
-            if status.report is not None:
-                end_rows(session.display, {_ROW: "done"})
-                return status.report
-            if status.step:
-                show_row(session.display, _ROW, status.step)
-            clock.sleep(_POLL_S)
+        return poll(check, within_s=math.inf, say=session.note, every_s=_POLL_S, error=DeployFailed)
     finally:
         # If this fails, the lease ends the rehearsal.
         with contextlib.suppress(ClientError):
