@@ -70,8 +70,8 @@ def has_only_borrowed_ports(role: RoleRound, daemon: str) -> bool:
 
 
 def _has_dependents(role: RoleRound, daemon: str) -> bool:
-    declaration = role.declaration
-    return any(daemon in other.after for other in (*declaration.daemons.values(), *declaration.commands.values()))
+    is_needed = any(daemon in other.after for other in role.declaration.daemons.values())
+    return is_needed or any(daemon in command.after for command in role.declaration.commands.values())
 
 
 def may_be_same_worker(role: RoleRound, one: str, other: str) -> bool:
