@@ -19,12 +19,12 @@ START_FIRST = "deploy: {update_config: {order: start-first}}"
 class Renamed(WatchedProject):
     """A project whose `old` is `new` in v2. Both take their time to exit."""
 
-    def __init__(self, directory, old="", new=None, *, listens=False, exit_s=8, extra=""):
+    def __init__(self, directory, old="", new=None, *, listens=False, exit_s=8, extra="", open_ports=()):
         def release(name, options):
             text = f"services:\n  web: {{image: app}}\n  {name}: {{image: app, restart: always, {options}}}\n{extra}"
             return unbuilt_release(directory, text.replace("NAME", name)).metadata
 
-        self.listens, self.exit_s = listens, exit_s
+        self.listens, self.exit_s, self.open_ports = listens, exit_s, open_ports
         self.last_seen = {}
         self.has_overlapped = False
         super().__init__(release("old", old))
@@ -41,6 +41,8 @@ class Renamed(WatchedProject):
             instances = document["nodes"][host]["report"]["instances"]
             reported = instances.setdefault(name, {"state": "stopping", "since": 0, "drained": True})
             reported |= {"overlay_address": "10.1.0.1", "listening": self.listens and reported["state"] == "ready"}
+            if reported["listening"] and self.open_ports:
+                reported |= {"open_ports": {"reachable": self.open_ports}, "start_ms": 100}
         self.has_overlapped |= len(self.alive) > 1
 
     @property
@@ -113,3 +115,14 @@ def test_only_workers_wait_and_the_plan_says_so(tmp_path, project, overlaps):
     assert ("add new" if overlaps else "add new (stop-first)") in steps
     assert shop.change("start_update", version="v2") == {"new"}
     assert shop.has_overlapped is overlaps
+
+
+def test_a_service_with_a_volume_is_renamed_while_another_is_replaced(tmp_path):
+    """The removed service is down, so it may excuse a failed start of the other. It has no new instances to judge."""
+    other = (
+        "  other: {image: app, environment: {PEER: NAME}, ports: ['8032:80'], volumes: ['b:/b']}\nvolumes: {a: , b: }"
+    )
+    shop = Renamed(tmp_path, "ports: ['8031:80'], volumes: ['a:/a']", listens=True, extra=other, open_ports=[80])
+    shop.play.runtime["shop"]["v2"]["daemons"]["other"]["image"] = "other.v2"
+    assert shop.change("start_update", version="v2") == {"new"}
+    assert not shop.has_overlapped

@@ -78,14 +78,16 @@ def _released(role: RoleRound, slot: Slot, daemon: str) -> ServiceRecord | None:
 def instance_reports(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Instance]]:
     """Yield the reported instances of a daemon, with their nodes.
 
-    An earlier release may have had the same entry names.
+    An earlier release may have had the same entry names. A daemon that the slot lacks, as after a rename, has none.
     """
-    image = role.state.slots[slot].daemons[daemon].image
+    setup = role.state.slots[slot].daemons.get(daemon)
+    if setup is None:
+        return
     for host, count in role.placed(daemon, slot).items():
         node = role.nodes.get(host)
         if node is None or node.state == "dead" or not node.instances:
             continue
         for name in role.instance_names(daemon, slot, host, count):
             instance = node.instances.get(f"{role.sandbox}/{name}")
-            if instance is not None and instance.image in ("", image):
+            if instance is not None and instance.image in ("", setup.image):
                 yield host, instance
