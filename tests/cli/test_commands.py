@@ -389,6 +389,17 @@ def test_cp_copies_a_file_in_an_image_without_tar(copy, target, mode, tmp_path):
     assert (copied.read_bytes(), copied.stat().st_mode & 0o777) == (b"\0\xff", mode)
 
 
+@pytest.mark.system
+@pytest.mark.parametrize("copy", [cp.upload, cp.download])
+def test_cp_leaves_a_replaced_file_to_its_owner(copy, tmp_path):
+    for name in ("new", "old"):
+        (tmp_path / name).write_text(name)
+    shutil.chown(tmp_path / "old", 33, 34)
+    copy(list, str(tmp_path / "new"), str(tmp_path / "old"))
+    status = (tmp_path / "old").stat()
+    assert ((tmp_path / "old").read_text(), status.st_uid, status.st_gid) == ("new", 33, 34)
+
+
 @pytest.mark.parametrize("copy", [cp.upload, cp.download])
 def test_cp_follows_dockers_rules_for_names(copy, tmp_path):
     """This machine stands in for the container."""

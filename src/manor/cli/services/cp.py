@@ -42,6 +42,7 @@ _KIND_OF_TARGET: Final = f"""{_HAS_TAR}
 (has_tar) || echo "no tar"
 test -d "$0" && exit
 while read -r _ _ _ _ place _; do [ "$place" != "$0" ] || exit {_MOUNTED_FILE}; done < /proc/self/mountinfo
+test -f "$0" && ! test -L "$0" && stat -c "owner %u:%g" "$0" 2>/dev/null
 exit 1"""
 
 
@@ -154,9 +155,17 @@ def upload(inside: Inside, source: str, target: str) -> None:
         directory, name = posixpath.split(target.rstrip("/"))
     if b"no tar" in found.stdout and stat.S_ISREG(mode):
         _send_file(source, inside(["sh", "-c", _REPLACE_FILE, posixpath.join(directory, name), f"{mode & 0o777:o}"]))
-        return
+    else:
+        _send_archive(source, name, inside(["tar", "-xof", "-", "-C", directory]))
+    # A replaced file keeps its owner, who may be the only one to read it. A user other than root cannot give it back.
+    if (owner := re.search(rb"owner (\d+:\d+)", found.stdout)) and stat.S_ISREG(mode):
+        chown = inside(["sh", "-c", 'chown "$1" "$0" 2>/dev/null', target, owner[1].decode()])
+        subprocess.run(chown, stdin=subprocess.DEVNULL)
+
+
+def _send_archive(source: str, name: str, command: list[str]) -> None:
     with (
-        subprocess.Popen(inside(["tar", "-xof", "-", "-C", directory]), stdin=subprocess.PIPE, bufsize=0) as remote,
+        subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as remote,
         contextlib.suppress(BrokenPipeError),  # its exit status tells
         tarfile.open(fileobj=remote.stdin, mode="w|") as archive,
     ):
@@ -226,6 +235,9 @@ def _merge(source: Path, target: Path) -> None:
     elif target.is_dir() and not target.is_symlink():
         raise ManorError(f"{target} is a directory, and cannot be replaced by a file")
     else:
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            replaced = target.lstat()
+            os.lchown(source, replaced.st_uid, replaced.st_gid)
         os.replace(source, target)
 
 
