@@ -30,6 +30,9 @@ containers:
     - !Debian bookworm
     - !Sh groupadd --gid 5432 postgres && useradd --uid 5432 --gid 5432 --home-dir /var/lib/postgresql postgres
     - !Install [postgresql-15]
+    # The package's own cluster and TLS key are not used, and would be readable in the container.
+    - !EmptyDir /etc/postgresql
+    - !Remove /etc/ssl/private
     - !Copy { source: /work/database, path: /config, owner-uid: 0, owner-gid: 0 }
     - !EnsureDir /var/lib/postgresql
     - !EmptyDir /var/lib/postgresql
