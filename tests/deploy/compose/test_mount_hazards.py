@@ -117,7 +117,7 @@ def test_a_source_mount_that_the_running_service_lacks_would_delete_its_writes(d
         return compile_service(directory, "volumes: [.:/app]", top="x-manor: {files: [.]}", running=running)
 
     without = compile_beside(compile_service(directory, "volumes: [.:/app]").native.spec)
-    assert "first copy its data into this checkout with `manor cp web:/app/PATH ./PATH`" in without.hazards
+    assert "copy the data into your checkout with `manor cp web:/app/PATH/. ./PATH`" in without.hazards
     volumes = [record.volume for record in without.native.spec.mounts]
     mounted = without.native.spec.map_services(lambda _, record: replace(record, shipped_volumes=volumes))
     assert not compile_beside(mounted).hazards

@@ -185,4 +185,6 @@ def test_a_host_directory_that_an_older_release_does_not_list_is_no_change():
 
 def test_the_remedy_for_a_renamed_directory_keeps_its_files_coming():
     (hazard,) = hazards_between(release(web="a:/d:ship"), release(web="new:/d:ship"), {"a"})
-    assert "add a symlink with the old name" in hazard.remedy and "`manor cp web:PATH PATH`" in hazard.remedy
+    assert "a symlink under its old name" in hazard.remedy and "`manor cp web:/d/. PATH`, `chown` it" in hazard.remedy
+    (hazard,) = hazards_between(release(web="a:/d:ship"), release(web="new:/d"), {"a"})
+    assert "checkout" not in hazard.remedy

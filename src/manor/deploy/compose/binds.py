@@ -31,6 +31,7 @@ from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY, TRACKED_SUF
 from manor.model.allowances import Allowances
 from manor.model.path_names import escape_path
 from manor.model.project_section import DATA, FILES
+from manor.model.volumes.hazards import copy_into_checkout
 from manor.model.volumes.path_volumes import volume_for
 from manor.vagga.inputs.file_selection import FileFilter, parse_rules
 
@@ -178,8 +179,8 @@ class Binds:
             cause = (
                 f"`{service.name}` runs without this mount, so what it has written to {mount.target} would be deleted"
             )
-            save = f"manor cp {service.name}:{posixpath.join(mount.target, 'PATH')} {posixpath.join(shown, 'PATH')}"
-            service.hazard(key, cause, f"first copy its data into this checkout with `{save}`")
+            inside, local = (posixpath.join(top, "PATH") for top in (mount.target, shown))
+            service.hazard(key, cause, copy_into_checkout(service.name, inside, local))
         elif sources.is_declared(source):
             return
         elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):

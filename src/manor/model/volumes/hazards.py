@@ -295,10 +295,9 @@ class _Change(msgspec.Struct, frozen=True):
         consequence = f"`{successor}` would start on the {state} volume `{replacement}`{instead}"
         if volume in self.before[service].shipped:
             # Mounted by its name, the volume would get no more of the checkout's files.
-            remedy = (
-                "if you have renamed its path, keep the old mount, and add a symlink with the old name;"
-                f" otherwise first copy what the service wrote into your checkout with `manor cp {service}:PATH PATH`"
-            )
+            remedy = "keep the old mount, with a symlink under its old name if you have renamed the path"
+            if replacement in self.after[successor].shipped:
+                remedy += f"; or {copy_into_checkout(service, path or 'PATH', 'PATH')}"
         else:
             remedy = _mount_by_name(volume, path) if len(old.parts) == 1 else "keep the old mount"
         return self._hazard(HazardKind.EMPTY, service, volume, consequence, remedy)
@@ -310,6 +309,12 @@ class _Change(msgspec.Struct, frozen=True):
         return VolumeHazard(
             kind=kind, service=service, volume=volume, consequence=consequence, remedy=remedy, successor=successor
         )
+
+
+def copy_into_checkout(service: str, directory: str, local: str) -> str:
+    """Return a remedy that carries what a service has written over to files of the next release."""
+    copy = f"manor cp {service}:{directory}/. {local}"
+    return f"copy the data into your checkout with `{copy}`, `chown` it to the user that writes it, and use --yes"
 
 
 def _mount_by_name(volume: str, path: str | None = None) -> str:
