@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from manor.cli.projects.push import main
 from manor.deploy.provision.clusters import Cluster as SavedCluster

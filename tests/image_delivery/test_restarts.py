@@ -1,7 +1,6 @@
 """Delivery to real daemons that crash and restart in the middle of it."""
 
 import contextlib
-import dataclasses
 import shutil
 
 import pytest
@@ -141,7 +140,7 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
     monkeypatch.setattr(upload, "open_upload_channel", open_channel)
     agent = Restarting(f"{cluster.address[entry]}:{cluster.port}")
     release = release_with({"daemons": {}}, image, "v21", name="site", version="v21")
-    release = dataclasses.replace(release, other_images={"v21.other": other})
+    release = replace(release, other_images={"v21.other": other})
     assert isinstance(Connection(agent).get("/v1/roles"), dict)
     upload.deliver(None, release, LinesDisplay())
     assert_delivered(cluster, image, "v21")

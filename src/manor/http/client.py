@@ -14,12 +14,12 @@ import http.client
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, overload
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.config.ports import VERWALTER_PORT
@@ -112,8 +112,7 @@ class Failover:
         self._login = None
 
 
-@dataclass(frozen=True, slots=True)
-class Client:
+class Client(msgspec.Struct, frozen=True):
     """A client for one agent. `url` is `http://HOST[:PORT]`, `https://…` or `HOST:PORT`.
 
     Attributes:
@@ -137,7 +136,7 @@ class Client:
     connection: http.client.HTTPConnection | None = None  # set by `keep_alive`
     action_within_s: float = ACTION_WITHIN_S
     token_remedy: str = ""
-    failover: Failover | None = field(default=None, compare=False, repr=False)
+    failover: Failover | None = None
 
     def pinned(self) -> Client:
         """Return a client that always connects to `through`, for requests that concern that node."""

@@ -1,8 +1,9 @@
 """Deploy a release that needs no build."""
 
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+
+from msgspec.structs import replace
 
 from manor.data.volume_operations.project_data import ProjectData
 from manor.deploy.deployment.assemble.provenance import Provenance

@@ -1,9 +1,9 @@
 """A small release reaches three real daemons and starts in one round trip, or has no effect beyond its failure."""
 
 import contextlib
-import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
 from manor.deploy.client.connection import Connection
 from manor.deploy.deployment.execute import upload
@@ -110,7 +110,7 @@ def test_a_version_name_that_is_taken_does_not_start_the_other_release(site):
 
 def test_a_release_that_was_checked_against_another_does_not_start(site):
     running = site.version
-    assert not site.start(dataclasses.replace(site.build(), replaces=Checked(["v0"])))
+    assert not site.start(replace(site.build(), replaces=Checked(["v0"])))
     assert site.version == running
 
 

@@ -4,9 +4,10 @@ import io
 import json
 import os
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
 from manor import cli
 from manor.cli.projects import deploy, scale

@@ -1,8 +1,7 @@
 """A command that loses the node of its SSH connection continues through another one."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from manor.deploy.client.connection import Connection
 from manor.deploy.deployment.execute.upload import open_upload_channel

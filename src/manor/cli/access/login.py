@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from manor.cli.access.token import token_name
 from manor.cli.runner import Command, Context, Parser
@@ -23,7 +24,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> None:
     options = context.options
-    cluster = dataclasses.replace(Cluster.open(options.cluster, create=True), prefers_saved_token=True)
+    cluster = replace(Cluster.open(options.cluster, create=True), prefers_saved_token=True)
     if options.token_file is not None:
         administration.log_in_with_token(cluster, options.host, read_token(options.token_file) or "")
     else:

@@ -6,6 +6,8 @@ import argparse
 import dataclasses
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from manor.cli.runner import Command, Context, Parser
 from manor.deploy.provision import wireguard
 from manor.deploy.provision.clusters import DEFAULT, Cluster
@@ -56,7 +58,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> int:
     options = context.options
-    cluster = dataclasses.replace(Cluster.open(options.cluster, create=True), prefers_saved_token=True)
+    cluster = replace(Cluster.open(options.cluster, create=True), prefers_saved_token=True)
     wanted = {field.name: getattr(options, field.name) for field in dataclasses.fields(SetupOptions)}
     return setup(cluster, SetupOptions(**wanted), context.display)
 

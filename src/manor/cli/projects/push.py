@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import structs
+
 from manor.cli.project import choose_cluster
 from manor.cli.runner import Command, Context, Parser
 from manor.config.units import parse_duration, parse_size
@@ -82,7 +84,7 @@ def _way(arguments: argparse.Namespace) -> tuple[Client, RsyncTransport]:
                 raise
         else:
             if arguments.token_file is not None:
-                agent = replace(agent, token=read_token(arguments.token_file))
+                agent = structs.replace(agent, token=read_token(arguments.token_file))
             return agent, transport
     agent = Client(arguments.url or URL, read_token(arguments.token_file), answer_within_s=COMMIT_WITHIN_S)
     return agent, RsyncTransport(

@@ -11,8 +11,9 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Final
+
+from msgspec.structs import replace
 
 from manor.cli.services import port_relay
 from manor.cli.services.service_tunnel import LOOPBACK, listen

@@ -7,10 +7,11 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from manor import VERSION
 from manor.cli.verwalter_ctl.session import Session, exit_status

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import socket
 import ssl
-from dataclasses import replace
 from functools import cache, partial
 from typing import Final
+
+from msgspec.structs import replace
 
 from manor.config.ports import with_port
 from manor.data.backup.node import Node

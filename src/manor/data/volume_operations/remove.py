@@ -11,6 +11,8 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
+from msgspec import structs
+
 from manor.config.errors import ManorError
 from manor.config.findings import Finding, Severity
 from manor.data.backup.protocol import ReadStatus
@@ -297,7 +299,7 @@ class VolumeRemoval:
             raise ManorError(f"nothing was changed, because deleting {self._key} needs {needed}: {error}") from error
 
     def _request(self, host: str, **query: str) -> None:
-        agent = replace(self._transfer.agent, answer_within_s=DELETED_WITHIN_S)
+        agent = structs.replace(self._transfer.agent, answer_within_s=DELETED_WITHIN_S)
 
         def attempt(waited_s: float) -> Outcome[None]:
             try:

@@ -103,7 +103,7 @@ class DataRollback:
         for paragraph in checked.describe():
             self._session.display.say(paragraph)
         names = tuple(sorted({shared_name(step.volume).partition("/")[2] for step in checked.plan.steps}))
-        change = replace(self._change, wanted=structs.replace(self._change.wanted, restored=names))
+        change = structs.replace(self._change, wanted=structs.replace(self._change.wanted, restored=names))
         accept_changes(self._session, [change], self._options, self._findings(checked.plan, facts))
         return checked
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any, Final, TypeVar, overload
 from urllib.parse import urlencode
+
+from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.deploy.client import protocol_check

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from manor.deploy.client.wait import QUICK_S, now
 from manor.http.client import Answer, Call, Client, ClientError

@@ -6,7 +6,6 @@ The release is not published, so the scheduler learns nothing of it. The node's 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 from typing import Final
 from urllib.parse import quote
@@ -114,7 +113,7 @@ def _run_on_node(session: Session, project: str, node: str, order: Order) -> Rep
     finally:
         # If this fails, the lease ends the rehearsal.
         with contextlib.suppress(ClientError):
-            dataclasses.replace(agent, answer_within_s=_CLOSE_WITHIN_S).send("POST", f"{path}/close{query}", {}, object)
+            replace(agent, answer_within_s=_CLOSE_WITHIN_S).send("POST", f"{path}/close{query}", {}, object)
 
 
 def _with_report(release: BuiltRelease, lines: list[RehearsalLine]) -> BuiltRelease:

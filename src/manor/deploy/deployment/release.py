@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.config.loader import Document
@@ -51,8 +51,7 @@ class RemoteImages(Protocol):
     def deliver(self, release: BuiltRelease) -> None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class BuiltRelease:
+class BuiltRelease(msgspec.Struct, frozen=True):
     """One role's next version. `spec` becomes `runtime/ROLE/VERSION.yaml`."""
 
     name: str
@@ -61,24 +60,24 @@ class BuiltRelease:
     image_name: str
     spec: ReleaseSpec
     version: str = ""  # chosen when it is delivered
-    begun: float = field(default_factory=time.monotonic)
-    other_images: Mapping[str, Path] = field(default_factory=dict)  # by name
+    begun: float = msgspec.field(default_factory=time.monotonic)
+    other_images: Mapping[str, Path] = {}  # by name
     compose: Project | None = None  # what it was compiled from, if anything
-    mounted: Mapping[str, dict[str, Path]] = field(default_factory=dict)  # see `file_times.py`; by image name
+    mounted: Mapping[str, dict[str, Path]] = {}  # see `file_times.py`; by image name
     node_build: RemoteImages | None = None  # set if the images were built on a node
     hazards: tuple[str, ...] = ()  # of replacing the running release, which only its source shows
     has_new_needs: bool = False  # its origin has to be stored, even if its content runs already
     orphans: Sequence[str] = ()  # services that it keeps, although the Compose file no longer has them
-    _sources: dict[Path, Source] = field(default_factory=dict, repr=False, compare=False)
-    _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(default_factory=dict, repr=False, compare=False)
+    _sources: dict[Path, Source] = {}
+    _configs: dict[tuple[Path, str], Document[ContainerConfig]] = {}
     # What it was checked against. None stands for anything.
-    replaces: Checked | None = field(default=None, kw_only=True)
+    replaces: Checked | None = None
     # Those of its images that no service uses; see `assemble/kept_images.py`.
-    unused_images: Collection[str] = field(default=(), kw_only=True)
+    unused_images: Collection[str] = ()
     # The digests that the running release lacks; see `assemble/layer_keys.py`.
-    stored_digests: Mapping[str, str | None] = field(default_factory=dict, kw_only=True)
+    stored_digests: Mapping[str, str | None] = {}
     # Its Compose file has `x-manor.rehearse`.
-    has_rehearsal_rule: bool = field(default=False, kw_only=True)
+    has_rehearsal_rule: bool = False
 
     def with_spec(self, spec: ReleaseSpec) -> Self:
         return replace(self, spec=spec)
@@ -87,7 +86,7 @@ class BuiltRelease:
         return replace(self, version=version)
 
     def with_daemons(self, changed: Mapping[str, ServiceRecord]) -> Self:
-        return self.with_spec(msgspec.structs.replace(self.spec, daemons={**self.spec.daemons, **changed}))
+        return self.with_spec(replace(self.spec, daemons={**self.spec.daemons, **changed}))
 
     @property
     def metadata(self) -> Mapping[str, Any]:

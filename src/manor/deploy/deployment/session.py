@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 from manor.config.findings import warn
 from manor.deploy.client.connection import Connection
@@ -11,8 +12,7 @@ from manor.deploy.provision.clusters import Cluster
 from manor.image_delivery.progress import Display, LinesDisplay
 
 
-@dataclass(frozen=True)
-class Session:
+class Session(msgspec.Struct, frozen=True):
     """One command's connection to the cluster, and its output, which also shows what the connection waits for.
 
     Actions and waits go through `connection`. Its bare client is for uploads, the volumes' nodes, and the reads that

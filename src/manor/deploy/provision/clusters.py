@@ -14,11 +14,11 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.config.ports import VERWALTER_PORT
@@ -71,8 +71,7 @@ class ClusterFile(msgspec.Struct, kw_only=True):
     etc_digest: str | None = None  # of the files that this computer last installed from `etc`
 
 
-@dataclass(frozen=True, slots=True)
-class Cluster:
+class Cluster(msgspec.Struct, frozen=True):
     """A saved cluster."""
 
     name: str

@@ -7,8 +7,9 @@ import re
 import shlex
 import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
@@ -51,8 +52,7 @@ def as_root(words: str) -> str:
     return f'exec $([ "$(id -u)" = 0 ] || echo sudo -n) {words}'
 
 
-@dataclass(frozen=True, slots=True)
-class Remote:
+class Remote(msgspec.Struct, frozen=True):
     """A machine reached by ssh. Commands run as root there, through `sudo -n` if the login is another user."""
 
     login: str

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
+from msgspec import structs
 
 from manor.config.findings import warn
 from manor.deploy.packaging.targets import MACHINES, Target
@@ -306,11 +306,11 @@ class _Setup:
         hosts, changed = self._connect_hosts()
         node_keys = dict(zip(self.logins, in_parallel(node_key, self.logins), strict=True))
         self.record = planning.with_hosts(self.record, hosts, node_keys)
-        hosts = [msgspec.structs.replace(host, serial=self.record.members[host.name].serial) for host in hosts]
+        hosts = [structs.replace(host, serial=self.record.members[host.name].serial) for host in hosts]
         return hosts, changed
 
     def _connect_hosts(self) -> tuple[list[Host], bool]:
-        cluster = replace(self.cluster, name=self.record.name)
+        cluster = structs.replace(self.cluster, name=self.record.name)
         try:
             return connect_hosts(
                 cluster, self.facts, self.display, interface_given=bool(self.options.listen), plan=self.network
@@ -340,7 +340,7 @@ class _Setup:
         file.id = file.id if file.id == self.record.id else None
         cluster.save()
 
-        source = cluster if self.etc is not None else replace(cluster, file=msgspec.structs.replace(file, etc=None))
+        source = cluster if self.etc is not None else structs.replace(cluster, file=structs.replace(file, etc=None))
         requests = {host.login: node_config.request_for(source, host, delete=self.options.delete) for host in hosts}
         if for_new_nodes is not None:
             for login in self._new_logins():
@@ -372,7 +372,7 @@ class _Setup:
         if source is None or not self._new_logins():
             return None
         copied = node_config.copy_etc(self.cluster, source)
-        settings = msgspec.structs.replace(self.record.settings, default_sandbox=self.cluster.file.default_sandbox)
+        settings = structs.replace(self.record.settings, default_sandbox=self.cluster.file.default_sandbox)
         return planning.etc_for_new_node(settings, self.etc, copied, delete=self.options.delete)
 
     def _warn_about_absent_members(self) -> None:
@@ -420,7 +420,7 @@ def next_step(cluster: Cluster, *, has_etc: bool) -> str:
 
 
 def _with_hosts(cluster: Cluster, hosts: Sequence[Host]) -> Cluster:
-    return replace(cluster, file=msgspec.structs.replace(cluster.file, hosts=tuple(hosts)))
+    return structs.replace(cluster, file=structs.replace(cluster.file, hosts=tuple(hosts)))
 
 
 def choose_packages(facts: Sequence[Facts], options: SetupOptions) -> dict[str, Package]:
@@ -464,7 +464,7 @@ def connect_hosts(
         display.say(f"cluster addresses: {', '.join(chosen)}")
     facts = [replace(node, address=peers[node.login].address) for node in facts]
     hosts = (host_of(node, known.get(node.login), cluster.name, facts) for node in facts)
-    return [msgspec.structs.replace(host, wireguard=peers[host.login]) for host in hosts], changed
+    return [structs.replace(host, wireguard=peers[host.login]) for host in hosts], changed
 
 
 def host_of(one: Facts, known: Host | None, cluster: str, all_: Sequence[Facts]) -> Host:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from manor.host.kernel import user_namespaces
 
@@ -13,8 +14,7 @@ SUBUID: Final = Path("/etc/subuid")
 SUBGID: Final = Path("/etc/subgid")
 
 
-@dataclass(frozen=True, slots=True)
-class IdRange:
+class IdRange(Struct, frozen=True):
     """`count` ids from `inside` on are the ids from `outside` on in the parent namespace."""
 
     inside: int
@@ -25,8 +25,7 @@ class IdRange:
 IdMap = tuple[IdRange, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class SubordinateRange:
+class SubordinateRange(Struct, frozen=True):
     """Ids that a line of /etc/subuid or /etc/subgid leaves to a user."""
 
     first: int

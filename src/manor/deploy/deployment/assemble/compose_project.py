@@ -6,7 +6,6 @@ cluster runs. vagga builds that here or on a node, and the release then gets wha
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack
@@ -124,7 +123,7 @@ class ComposeProject(Struct, frozen=True):
             from manor.deploy.deployment.assemble.node_build import open_node_build
 
             on_node = workspace.enter_context(open_node_build(session.connection.agent, compiled, session.display))
-            return [dataclasses.replace(build_release(compiled, on_node, review), node_build=on_node)]
+            return [replace(build_release(compiled, on_node, review), node_build=on_node)]
         try:
             return [build_release(compiled, _LocalBuild(compiled, session.display), review)]
         except DeployFailed:
@@ -257,7 +256,7 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     project = compiled.project
     facts = compiled.facts
     stored = digest_stored_images(facts.running, compiled.root, compiled.generated)
-    release = dataclasses.replace(_build_pinned(compiled, builder, review), stored_digests=stored)
+    release = replace(_build_pinned(compiled, builder, review), stored_digests=stored)
     review.report(compose_checks.check_shared_volumes(compiled, release.spec))
     release, findings = finish_release(
         project, compiled.native, release, facts.running, facts.node_architectures, builder.read_files
@@ -267,9 +266,7 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     review.report(findings)
     review.report(check_image_settings(project, release))
     review.report(check_secret_files(project, release))
-    release = dataclasses.replace(
-        release, orphans=compiled.kept_orphans, has_rehearsal_rule=has_rehearsal_rule(project)
-    )
+    release = replace(release, orphans=compiled.kept_orphans, has_rehearsal_rule=has_rehearsal_rule(project))
     return with_lost_variables(release, project, facts)
 
 
@@ -301,8 +298,8 @@ def with_lost_variables(release: BuiltRelease, project: Project, facts: ClusterF
     lost = [] if origin is None else find_lost_files(origin, project)
     if origin is None or origin.variables is None:
         guessed = guess_lost_variables(project, facts.last.encrypted or {}, facts.stored.encryptor)
-        return dataclasses.replace(release, hazards=(*lost, *guessed))
+        return replace(release, hazards=(*lost, *guessed))
     lost += find_lost_variables(origin.variables, project, facts.last.encrypted or {}, facts.stored.encryptor)
     has_more_files = len(project.merged_files) > len(origin.merged_files)
     has_new_needs = not lost and (has_more_files or is_outdated(origin.variables, project))
-    return dataclasses.replace(release, hazards=tuple(lost), has_new_needs=has_new_needs)
+    return replace(release, hazards=tuple(lost), has_new_needs=has_new_needs)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import posixpath
 from collections.abc import Mapping
 from functools import partial
@@ -56,7 +55,7 @@ def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole
         services[name].image: mounted_paths(compiled.containers[container].setup, compiled.root)
         for name, container in compiled.images.items()
     }
-    return dataclasses.replace(release, compose=project, mounted=mounted)
+    return replace(release, compose=project, mounted=mounted)
 
 
 def _with_host_readers(release: BuiltRelease) -> BuiltRelease:

@@ -6,7 +6,6 @@ own later deployments. This does the same for a fresh clone or CI job, which wou
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -49,7 +48,7 @@ def keep_running_images(connection: Connection, release: BuiltRelease, review: R
     if kept:
         notice = f"keeping the cluster's build of {', '.join(sorted(kept))}, whose inputs are the same"
         review.report([Finding(Severity.NOTICE, notice, release.name, "--pull deploys a new one")])
-    return dataclasses.replace(release, spec=spec, unused_images=release.images().keys() - images)
+    return replace(release, spec=spec, unused_images=release.images().keys() - images)
 
 
 def _find_equal(

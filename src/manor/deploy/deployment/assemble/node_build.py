@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -19,6 +18,7 @@ from urllib.parse import quote
 
 import msgspec
 import pyrage
+from msgspec.structs import replace
 
 from manor.deploy.client.spread import Spread
 from manor.deploy.compose.secret_files import private_files

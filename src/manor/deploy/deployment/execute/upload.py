@@ -10,6 +10,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import structs
+
 from manor.deploy.client import changes
 from manor.deploy.client.push import Options, push
 from manor.deploy.client.wait import retry
@@ -36,7 +38,7 @@ def upload_channel_of(
     cluster: Cluster, responding: Client, bytes_per_second: int | None = None
 ) -> tuple[Client, RsyncTransport]:
     """Return the same for the node that a client has last used."""
-    agent = replace(responding.pinned(), through=responding.login, answer_within_s=COMMIT_WITHIN_S)
+    agent = structs.replace(responding.pinned(), through=responding.login, answer_within_s=COMMIT_WITHIN_S)
     logins = tuple((host.name, host.login) for host in cluster.file.hosts)
     return agent, RsyncTransport(
         host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins

@@ -6,9 +6,10 @@ The planner is imported on demand, because imports are most of a deployment with
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
 
+import msgspec
 from msgspec import UNSET, structs
+from msgspec.structs import replace
 
 from manor.deploy.client.connection import Connection
 from manor.deploy.client.snapshot import ClusterView, fetch_schedule
@@ -25,13 +26,12 @@ from manor.model.responses import RoleInfo
 from manor.model.views.migrations import pending_jobs
 
 
-@dataclass(frozen=True)
-class Change:
+class Change(msgspec.Struct, frozen=True):
     """A project's present and wanted state."""
 
     state: ProjectState
     wanted: Wanted
-    role: RoleInfo = field(default_factory=RoleInfo)  # for a deployment or rollback
+    role: RoleInfo = msgspec.field(default_factory=RoleInfo)  # for a deployment or rollback
     built: BuiltRelease | None = None  # of a deployment, even if it runs already
     served: Collection[str] = ()  # services that must be ready and serve afterwards, even if no step changes them
     kill: bool = False  # see `Goal`
