@@ -25,7 +25,7 @@ from manor.deploy.compose.git_files import is_ignored
 from manor.deploy.compose.mount_history import MountHistory
 from manor.deploy.compose.mount_options import declared_kinds
 from manor.deploy.compose.parser.model import Diagnostics, Project
-from manor.deploy.compose.private_modes import find_opened
+from manor.deploy.compose.private_modes import find_opened, read_entries
 from manor.deploy.compose.secret_files import KEY_NAME, SECRET_NAME
 from manor.deploy.compose.service import Target
 from manor.deploy.compose.source_trees import image_has_files
@@ -181,7 +181,7 @@ class BindSources:
             return ""
         if (record := self._history.find(source.key)) is not None:
             return record.attributes
-        opened = find_opened(self._project, source.path).get(".")
+        opened = find_opened(self._project, read_entries(source.path)).get(".")
         return "" if opened is None else bytes(opened).decode()
 
     def records(self) -> list[MountRecord]:

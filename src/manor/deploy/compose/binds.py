@@ -20,7 +20,7 @@ from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.mount_notices import setting_for, setting_for_path
 from manor.deploy.compose.network_mode import is_on_host_network
 from manor.deploy.compose.parser.resolve import shown_path
-from manor.deploy.compose.private_modes import find_opened, find_private
+from manor.deploy.compose.private_modes import find_opened, find_private, read_entries
 from manor.deploy.compose.secret_files import KEY_NAME, SECRET_NAME, secret_files
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import image_has_files, is_source_tree
@@ -347,9 +347,10 @@ class Binds:
 
     def _attributes(self, source: Source, path: Path, selection: FileFilter | None = None) -> dict[str, str]:
         """Return the `attributes` of `!Copy` for the entries that keep their mode and owner."""
-        found = find_private(self._service.project, path, selection)
+        entries = read_entries(path, selection)
+        found = find_private(self._service.project, path, entries)
         if source.kind is Kind.SHIPPED:
-            found |= find_opened(self._service.project, path, selection)
+            found |= find_opened(self._service.project, entries)
         return {escape_path(os.fsencode(name)).decode(): bytes(found[name]).decode() for name in sorted(found)}
 
     def _covered(self, source: Source) -> set[str]:

@@ -21,7 +21,7 @@ from manor.deploy.compose.network_mode import anchor_volume
 from manor.deploy.compose.parser.model import PrivateFile, Project, explain_unreadable
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.parser.short_syntax import parse_boolean, parse_bytes
-from manor.deploy.compose.private_modes import find_private
+from manor.deploy.compose.private_modes import find_private, read_entries
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.deploy.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
@@ -230,7 +230,7 @@ class Mounts:
     def _private(self, file: Path) -> Attributes | None:
         """Return the owner and the read-only mode of a file that not everyone may read."""
         project = self._service.project
-        private = None if project.is_replaced(file) else find_private(project, file).get(".")
+        private = None if project.is_replaced(file) else find_private(project, file, read_entries(file)).get(".")
         return private and replace(private, mode=private.mode & ~0o222)
 
     def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> GeneratedVolume | None:

@@ -20,13 +20,20 @@ from manor.image_delivery.attributes import ID_MAX, Attributes
 from manor.vagga.inputs.context_modes import kept_mode
 from manor.vagga.inputs.file_selection import FileFilter
 
+Entries = dict[str, os.stat_result]
 
-def find_private(project: Project, top: Path, selection: FileFilter | None = None) -> dict[str, Attributes]:
-    """Return the private entries at and, with a `selection`, below a mounted path. The path itself is `.`.
+
+def read_entries(top: Path, selection: FileFilter | None = None) -> Entries:
+    """Return the status of a mounted path, as `.`, and with a `selection` those of the entries below it."""
+    return dict(_walk(top, selection))
+
+
+def find_private(project: Project, top: Path, entries: Entries) -> dict[str, Attributes]:
+    """Return the private ones among the entries of a mounted path.
 
     A mode that the checkout's umask explains is not private, except on an untracked file that is named like a secret.
     """
-    closed = {path: status for path, status in _walk(top, selection) if not _is_public(status.st_mode)}
+    closed = {path: status for path, status in entries.items() if not _is_public(status.st_mode)}
     if not closed:
         return {}
     directory = top if top.is_dir() else top.parent
@@ -39,7 +46,7 @@ def find_private(project: Project, top: Path, selection: FileFilter | None = Non
     return {path: _attributes(closed[path]) for path in sorted(private)}
 
 
-def find_opened(project: Project, top: Path, selection: FileFilter | None = None) -> dict[str, Attributes]:
+def find_opened(project: Project, entries: Entries) -> dict[str, Attributes]:
     """Return the entries that `chmod 777`, `chown` or `chgrp` has made writable for a user besides the checkout's.
 
     Root's do not count, since a local container leaves such files in many checkouts.
@@ -52,7 +59,7 @@ def find_opened(project: Project, top: Path, selection: FileFilter | None = None
         is_for_user = status.st_uid not in (0, checkout.st_uid)
         return not stat.S_ISLNK(status.st_mode) and bool(is_for_all or is_for_group or is_for_user)
 
-    return {path: _attributes(status) for path, status in _walk(top, selection) if is_opened(status)}
+    return {path: _attributes(status) for path, status in entries.items() if is_opened(status)}
 
 
 def _sample_mode(project: Project, directory: Path) -> int:
