@@ -27,6 +27,7 @@ from manor.data.backup.databases import check_server
 from manor.data.backup.model import StagedNotes, Target, has_passed
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.restore import fetch, prepare
+from manor.data.backup.scratch_container import POLL_S
 from manor.data.backup.snapshots import BackupSnapshot, ReplayedBase, is_future
 from manor.host.backup_settings import NEVER, TRANSFER_WITHIN_S
 from manor.host.databases.sqlite import check_sqlite_files
@@ -80,7 +81,7 @@ def run_drill(node: Node, key: str, *, is_abandoned: Callable[[], bool] = lambda
 
 
 def _await_result(node: Node, key: str, child: ForkedCall, within_s: float, is_abandoned: Callable[[], bool]) -> Drill:
-    for _ in polls(within_s, isolated.POLL_S):
+    for _ in polls(within_s, POLL_S):
         if (output := child.output()) is not None:
             break
         if (request := drill_lock.find_request(node, key)) is not None:

@@ -15,6 +15,7 @@ from manor.data.backup.dump_coverage import files_beside, require_covered, requi
 from manor.data.backup.dump_files import read_head, require_complete
 from manor.data.backup.loader import DumpLoad
 from manor.data.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
+from manor.data.backup.scratch_container import POLL_S
 from manor.data.backup.split_databases import LinkedLog, find_linked_logs, find_outside_parts, move_log_inside
 from manor.host.databases.capabilities import Engine
 from manor.host.databases.dump_check import DumpCheck, is_sqlite_dump
@@ -172,7 +173,7 @@ def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict
 
     An image sets up a new database with a temporary server, which has no public port but may pass a health check.
     """
-    for age_s in polls(isolated.HEALTHY_WITHIN_S, isolated.POLL_S):
+    for age_s in polls(isolated.HEALTHY_WITHIN_S, POLL_S):
         is_listening = any(not socket.is_loopback for socket in databases.listening_sockets(container))
         servers = find_servers(volume)
         is_main = all(container.main_pid in databases.processes(container, one) for one in servers.values())

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from manor.config.program_errors import without_middle
 from manor.data.backup.model import Target
-from manor.data.backup.scratch_container import POLL_S as POLL_S
 from manor.data.backup.scratch_container import ScratchContainer, isolate, remove_job
 from manor.host.container.launch import LaunchFailed
 from manor.host.databases.detection.commands import Command

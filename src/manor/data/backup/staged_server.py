@@ -17,6 +17,7 @@ from manor.data.backup.continuous.replay import OTHER_BACKUP_REMEDY
 from manor.data.backup.continuous.unlogged_files import find_tablespaces
 from manor.data.backup.continuous.wal_files import Control, list_names, read_control
 from manor.data.backup.model import BackupFailed, Recovery, Restored, StagedNotes, Target
+from manor.data.backup.scratch_container import POLL_S
 from manor.data.backup.snapshots import BackupSnapshot
 from manor.data.backup.timelines import ISOLATED_VARIABLES, DataDirectory
 from manor.host.backup_settings import TRANSFER_WITHIN_S
@@ -206,4 +207,4 @@ def _pause(database: _Database, container: Record, started_at: float, within_s: 
     waited_s = time.monotonic() - started_at
     if waited_s > within_s or (waited_s > isolated.HEALTHY_WITHIN_S and not _runs_on_it(database, container)):
         raise BackupFailed("method", f"no server takes connections on {database.directory!a} after {waited_s:.0f} s")
-    time.sleep(isolated.POLL_S)
+    time.sleep(POLL_S)

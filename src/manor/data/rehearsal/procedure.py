@@ -17,6 +17,7 @@ from manor.data.backup import databases, isolated
 from manor.data.backup.methods import find_other_engine
 from manor.data.backup.model import Target
 from manor.data.backup.node import Node
+from manor.data.backup.scratch_container import POLL_S
 from manor.data.rehearsal import resources, workspace
 from manor.data.rehearsal.databases import Observation, SqliteReader, find_server_reader
 from manor.data.rehearsal.inventory import Reader
@@ -183,7 +184,7 @@ class _Run:
             return result
         container = self.copy.containers[member.name]
         within_s = max(within_s, isolated.HEALTHY_WITHIN_S)
-        for _ in polls(within_s, isolated.POLL_S):
+        for _ in polls(within_s, POLL_S):
             if not container.is_running:
                 return ServiceResult(
                     member.name, Health.FAILED, describe_failure(container, str(container.await_exit()))
