@@ -140,8 +140,8 @@ _VolumeName = Annotated[str, Pattern(PLAIN_NAME.pattern, "write up to 64 letters
 
 def _attributes_problem(text: str) -> str | None:
     match = re.fullmatch(r"[0-7]{3} ([0-9]{1,5}):([0-9]{1,5})", text)
-    if match is None or max(map(int, match.groups())) > 65_535:
-        return "expected an octal mode and ids up to 65535, as in `775 33:33`"
+    if match is None or max(map(int, match.groups())) >= OWN_IDS_COUNT:
+        return f"expected an octal mode and ids up to {OWN_IDS_COUNT - 1}, as in `775 33:33`"
     return None
 
 
