@@ -18,9 +18,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import posixpath
 import stat
+import sys
 from collections.abc import Iterable, Iterator, Sequence, Set
 from pathlib import Path
 from typing import Final
@@ -33,6 +35,7 @@ from manor.model.path_names import COMPONENT, escape_path, is_relative_path, une
 
 LAYER_FILE: Final = ".manor-layer"
 HEADER: Final = b"manor-layer 1"
+_CACHED_IMAGES: Final = 512
 LAYERS_MAX: Final = 64
 FILE_BYTES_MAX: Final = 64 << 20
 SYMLINKS_MAX: Final = 40  # in one path, as in Linux
@@ -80,14 +83,26 @@ def read_layer_file(root: Path) -> LayerFile:
 
 def lower_layers(image: Path) -> list[Path]:
     """The layers below a delivered image, topmost first. A malformed image has none, and is refused when it starts."""
-    try:
-        return [image.parent / name for name in reversed(read_layer_file(image).below)]
-    except ImageMalformed:
-        return []
+    return [image.parent / name for name in _names_below(image)]
 
 
 def missing_layers(image: Path) -> list[Path]:
-    return [layer for layer in lower_layers(image) if not os.path.isdir(layer)]
+    parent = os.path.dirname(image)
+    return [image.parent / name for name in _names_below(image) if not os.path.isdir(os.path.join(parent, name))]
+
+
+def _names_below(image: Path) -> tuple[str, ...]:
+    """Return the names of the lower layers. A node asks this of all its images at each delivery, so it is cached."""
+    try:
+        status = os.lstat(f"{image}/{LAYER_FILE}")
+        return _read_names_below(str(image), (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+    except (OSError, ImageMalformed):
+        return ()
+
+
+@functools.lru_cache(maxsize=_CACHED_IMAGES)
+def _read_names_below(image: str, _version: tuple[int, ...]) -> tuple[str, ...]:
+    return tuple(map(sys.intern, reversed(read_layer_file(Path(image)).below)))
 
 
 def locate(image: Path, path: str, *, lower: list[Path] | None = None) -> tuple[Path, str]:

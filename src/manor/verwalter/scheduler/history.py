@@ -127,19 +127,20 @@ class History:
 
     def _prune(self) -> None:
         """Delete the oldest rounds beyond the count and size limits, then unreferenced scheduler sources."""
-        left = self._settings.max_size
+        left, oldest = self._settings.max_size, 0.0
         for number, path in enumerate(self._rounds()):
             with contextlib.suppress(FileNotFoundError):
-                left -= path.stat().st_size
+                status = path.stat()
+                left -= status.st_size
                 if number >= self._settings.keep or left < 0:
                     path.unlink()
+                else:
+                    oldest = status.st_mtime
         index = self.directory / INDEX
         if index.exists() and index.stat().st_size > INDEX_BYTES_MAX:
             lines = index.read_bytes().splitlines(keepends=True)
             write_whole(index, b"".join(lines[len(lines) // 2 :]))
         schedulers = sorted(self.directory.glob("sources-*.zst"), key=lambda path: path.stat().st_mtime)
-        rounds = self._rounds()
-        oldest = rounds[-1].stat().st_mtime if rounds else 0.0
         for path, successor in itertools.pairwise(schedulers):
             if successor.stat().st_mtime < oldest:  # another one was in use before the oldest round
                 path.unlink()
