@@ -23,7 +23,7 @@ from tests.vagga.oci_images import layer, write_layout
 
 COMPOSE = "services: {web: {image: 'oci:image', volumes: [./site:/www, ./app.ini:/etc/app.conf]}}"
 FILES = {"site/settings.php": b"on", "site/index.php": b"one", "site/a.db": b"a", "site/b.db": b"b", "app.ini": b"1"}
-FILES["site/late.php"] = b"one"
+FILES |= {"site/late.php": b"one", "site/my files/read me": b"one"}
 
 
 @pytest.mark.system
@@ -74,6 +74,23 @@ def test_an_edit_of_a_file_that_the_service_has_changed_is_refused(project, monk
 
     shutil.copy(Path("site/settings.php"), copies["/www"])
     assert hazards(second) == [file, database]
+
+    # A directory with an upload becomes a symlink. The check asks the node with the names that the build has listed.
+    uploads = Path("site/my files")
+    uploads.rename("away")
+    uploads.symlink_to("elsewhere")
+    write(copies["/www"], {"my files/upload": b"new"})
+    blocked = (
+        "hazard: shop: site/my files would not be deployed, because the service has a directory with files of its own"
+        " there; move that away with `manor exec shop/web mv '/www/my files' '/www/my files.old'`, and deploy again"
+    )
+    linked = build({})
+    assert blocked in hazards(linked)
+    (copies["/www"] / "my files").rename(tmp_path / "moved")
+    assert hazards(linked) == [file, database]
+    (tmp_path / "moved").rename(copies["/www"] / "my files")
+    uploads.unlink()
+    Path("away").rename(uploads)
 
     def fail(*_):
         raise ClientError("no response")

@@ -1,15 +1,19 @@
 """Who deletes a file in a written directory: the service or a commit, but not a checkout that lacks it."""
 
-import hashlib
 import itertools
 import os
+import tempfile
+from pathlib import Path
 
 import pytest
 
+from manor.host.kernel.files import closing_fd, remove_tree
 from manor.host.lithos_files.shipped_updates import LEFT_BYTES_MAX
 from manor.host.lithos_files.tracked_files import format_tracked
 from manor.host.volumes.disk.volume import Volume, unpack
 from manor.image_delivery.attributes import ATTRIBUTES_FILE
+from manor.lithos.instance import shipped_volumes
+from manor.lithos.instance.shipped_files import list_tree
 from manor.lithos.instance.shipped_volumes import _check, _User, predict_update
 from tests.lithos.instance.test_shipped_files import Site, no_flushes, read, write  # noqa: F401 (a fixture)
 
@@ -26,6 +30,12 @@ class Node(Site):
         record = self.volume.read()
         self.volume.keep_if_written(record)
         return self.volume.update(record, _User(files="", image=str(self.image), source="/.manor/mounts/0"))
+
+
+def listing_of(files):
+    with tempfile.TemporaryDirectory() as directory, closing_fd(os.open(directory, os.O_PATH)) as top:
+        write(Path(directory), files)
+        return list_tree(top)
 
 
 @pytest.fixture
@@ -56,7 +66,7 @@ def test_a_node_predicts_exactly_what_an_update_skips(node, tracked):
     cases = itertools.product([None, b"old"], [None, b"old", b"new", b"edited"], [None, b"old", b"new"], ["", ".db"])
     versions = {f"{number}{suffix}": contents for number, (*contents, suffix) in enumerate(cases)}
     before, present, wanted = ({path: one[at] for path, one in versions.items() if one[at]} for at in range(3))
-    listing = {path: (len(content), hashlib.sha256(content).hexdigest()) for path, content in wanted.items()}
+    listing = listing_of(wanted)
     assert predict_update(node.volume.named, listing) is None
     node.deploy(before, before if tracked else ())
     assert predict_update(node.volume.named, listing) is None
@@ -73,6 +83,45 @@ def test_a_node_predicts_exactly_what_an_update_skips(node, tracked):
     assert predict_update(node.volume.named, listing).left == []
 
 
+SHAPES = {
+    "nothing": {},
+    "file": {"": b"one"},
+    "other file": {"": b"two"},
+    "program": {"": b"#!one"},
+    "link": {"": "here"},
+    "other link": {"": "there"},
+    "directory": {"/keep": b"one", "/deep/keep": b"one"},
+    "directory with uploads": {"/keep": b"one", "/deep/keep": b"one", "/deep/upload": b"two"},
+    "emptier directory": {"/keep": b"one"},
+}
+
+
+@pytest.mark.parametrize("tracked", [False, True])
+def test_a_node_predicts_what_a_change_of_kind_skips(node, tracked, monkeypatch):
+    monkeypatch.setattr(shipped_volumes, "PATHS_MAX", 10_000)
+    cases = {f"{'-'.join(shapes)}/it": shapes for shapes in itertools.product(SHAPES, repeat=3)}
+    before, present, wanted = (
+        {place + path: content for place, shapes in cases.items() for path, content in SHAPES[shapes[at]].items()}
+        | {f"{place}s sibling": b"" for place in cases}
+        for at in range(3)
+    )
+    node.deploy(before, before if tracked else ())
+    for place, (shipped, written, _) in cases.items():
+        if shipped != written:
+            for path in SHAPES[shipped].keys() - SHAPES[written].keys():
+                (node.top / (place + path)).unlink()
+            if not ("directory" in shipped and "directory" in written):
+                remove_tree(node.top / place)
+    write(node.top, {path: content for path, content in present.items() if before.get(path) != content})
+    predicted = predict_update(node.volume.named, listing_of(wanted))
+    assert read(node.top) == {path: content for path, content in present.items() if isinstance(content, bytes)}
+    update = node.deploy(wanted)
+    assert (predicted.conflicts, predicted.blocked, predicted.left) == (update.conflicts, update.blocked, update.left)
+    assert "directory-directory with uploads-link/it" in predicted.blocked
+    assert "link-other link-file/it" in set(predicted.conflicts) - set(predicted.blocked)
+    assert ("directory-directory-link/it" in predicted.blocked) is not tracked
+
+
 @pytest.mark.parametrize(("count", "listed"), [(50, 50), (200, LEFT_BYTES_MAX // 102)])
 def test_a_prediction_lists_as_many_lacking_files_as_a_message_holds(node, count, listed):
     node.deploy({f"{number:0100}": b"picture" for number in range(count)})
@@ -87,7 +136,7 @@ def test_a_copy_predicts_no_conflict_for_what_only_the_service_has_changed(node,
     (node.top / "deleted").unlink()
     write(node.top, {"edited": b"by the service", "both": b"by the service"})
     files["both"] = b"by the user"
-    listing = {path: (len(content), hashlib.sha256(content).hexdigest()) for path, content in files.items()}
+    listing = listing_of(files)
     assert predict_update(copy_of(node).volume.named, listing).conflicts == ["both"]
 
 

@@ -24,9 +24,15 @@ def no_flushes(monkeypatch):
 
 
 def write(top, files):
+    """Write each content as a file, which is executable if it starts with `#!`. A string is a symlink's target."""
     for path, content in files.items():
         (top / path).parent.mkdir(parents=True, exist_ok=True)
+        if isinstance(content, str):
+            (top / path).symlink_to(content)
+            continue
         (top / path).write_bytes(content)
+        if content.startswith(b"#!"):
+            (top / path).chmod(0o755)
 
 
 def read(top):
@@ -51,7 +57,7 @@ class Site:
         self.image.mkdir()
         write(self.image, files)
         for path in files:
-            os.utime(self.image / path, (0, next(self.times)))
+            os.utime(self.image / path, (0, next(self.times)), follow_symlinks=False)
 
     def start(self):
         record = self.volume.read()

@@ -1,12 +1,11 @@
 """What a service did to a shipped file outlasts the user's edits and rollbacks: its mode, and an adopted edit."""
 
-import hashlib
 import os
 
 import pytest
 
 from manor.lithos.instance.shipped_volumes import _User, predict_update
-from tests.lithos.instance.test_shipped_deletions import copy_of, node  # noqa: F401 (fixtures)
+from tests.lithos.instance.test_shipped_deletions import copy_of, listing_of, node  # noqa: F401 (fixtures)
 from tests.lithos.instance.test_shipped_files import no_flushes, read, write  # noqa: F401 (a fixture)
 
 # ruff: noqa: F811
@@ -14,8 +13,7 @@ from tests.lithos.instance.test_shipped_files import no_flushes, read, write  # 
 
 def deploy(node, files, **options):
     """Deploy tracked files, and check that the node has predicted the conflicts."""
-    listing = {path: (len(content), hashlib.sha256(content).hexdigest()) for path, content in files.items()}
-    predicted = predict_update(node.volume.named, listing)
+    predicted = predict_update(node.volume.named, listing_of(files))
     update = node.deploy(files, tracked=files, **options)
     assert update.conflicts == (predicted.conflicts if predicted else [])
     return update

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
+import stat
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
@@ -21,15 +23,17 @@ from manor.config.findings import Finding, Severity
 from manor.deploy.compose.git_files import is_ignored
 from manor.deploy.compose.images import project_root
 from manor.deploy.compose.parser.resolve import shown_path
-from manor.deploy.deployment.assemble.image_files import files_below
+from manor.deploy.deployment.assemble.image_files import entries_below
 from manor.deploy.deployment.plan.requests import Change
 from manor.deploy.deployment.release import BuiltRelease, DeployFailed
 from manor.host.lithos_files.container import DataVolume
-from manor.host.lithos_files.shipped_updates import ShippedFiles, ShippedUpdate
+from manor.host.lithos_files.shipped_updates import Entry, EntryKind, ShippedFiles, ShippedUpdate
 from manor.http.client import Client, ClientError
 from manor.model.release import ReleaseSpec
 
 _NAMED_MAX: Final = 3
+_KINDS: Final[dict[str, EntryKind]] = {"d": "directory", "o": "directory", "f": "file", "l": "symlink"}
+_NOT_UTF8: Final = re.compile(r"[\ud800-\udfff]")
 
 
 class _Mount(NamedTuple):
@@ -43,9 +47,13 @@ class _Mount(NamedTuple):
     inner_mounts: list[str]  # the service's mount points below this one
 
     def files(self) -> ShippedFiles:
-        ship = str(self.volume.ship)
-        listed = files_below(self.image, ship).items()
-        return {os.fsdecode(path)[len(ship) :]: (file.size, file.digest) for path, file in listed}
+        """Return what is shipped, without the names that are not UTF-8, which JSON cannot carry."""
+        listing = {}
+        for path, listed in entries_below(self.image, str(self.volume.ship)).items():
+            if (kind := _KINDS.get(listed.kind)) and not _NOT_UTF8.search(path + listed.content):
+                is_executable = kind == "file" and listed.mode & stat.S_IXUSR
+                listing[path] = Entry("executable" if is_executable else kind, listed.content, listed.size)
+        return listing
 
     def shows(self, path: str) -> bool:
         if not PurePosixPath(path).is_relative_to(self.volume.subpath or ""):
@@ -153,8 +161,9 @@ def _ask(agent: Client, change: Change, node: str, volume: str, mounts: list[_Mo
 def _describe(project: str, root: Path, update: ShippedUpdate, mounts: list[_Mount]) -> Iterator[Finding]:
     source = mounts[0].source
     for path in update.conflicts:
-        if mount := _mount_of(path, mounts):
-            yield _conflict(project, mount, path)
+        is_inside_blocked = any(path.startswith(f"{blocked}/") for blocked in update.blocked)
+        if not is_inside_blocked and (mount := _mount_of(path, mounts)):
+            yield _conflict(project, mount, path, is_blocked=path in update.blocked)
     lacking = [path for path in update.left if not os.path.lexists(source / path)]
     shown_by = {path: _mount_of(path, mounts) for path in lacking}
     for mount in mounts:
@@ -194,11 +203,15 @@ def _lacking(project: str, mount: _Mount, paths: list[str], unlisted: int) -> Fi
     return Finding(Severity.HAZARD, visible(cause), project, visible(remedy))
 
 
-def _conflict(project: str, mount: _Mount, path: str) -> Finding:
+def _conflict(project: str, mount: _Mount, path: str, *, is_blocked: bool) -> Finding:
     local = mount.source / path
     service = f"{project}/{mount.service}"
     inside = mount.in_container(path)
-    if not os.path.lexists(local):
+    if is_blocked:
+        what = "a file" if local.is_dir() and not local.is_symlink() else "a directory with files"
+        cause = f"{shown_path(local)} would not be deployed, because the service has {what} of its own there"
+        remedy = f"move that away with `{shlex.join(['manor', 'exec', service, 'mv', inside, f'{inside}.old'])}`"
+    elif not os.path.lexists(local):
         cause = f"{shown_path(local)} would not be deleted, because the service has changed it"
         remedy = f"delete it with `{shlex.join(['manor', 'exec', service, 'rm', inside])}`"
     else:

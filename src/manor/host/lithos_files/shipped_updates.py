@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -14,7 +14,27 @@ PATHS_MAX: Final = 20  # of each kind, in one update
 LEFT_BYTES_MAX: Final = 16_000  # as JSON
 _UPDATES_MAX: Final = 100
 
-ShippedFiles = dict[str, tuple[int, str]]  # relative path -> size and SHA-256
+EntryKind = Literal["directory", "file", "executable", "symlink"]
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True):
+    """A shipped file. `content` is a file's SHA-256 or a symlink's target."""
+
+    kind: EntryKind
+    content: str = ""
+    size: int = 0
+    mtime_ns: int = 0
+
+    @property
+    def is_file(self) -> bool:
+        return self.kind in ("file", "executable")
+
+    def is_same(self, other: Entry | None) -> bool:
+        return other is not None and (self.kind, self.content) == (other.kind, other.content)
+
+
+# The keys are relative paths, with parents first.
+ShippedFiles = dict[str, Entry]
 
 
 class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,7 +44,8 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
         at: ms since 1970, on the node's clock.
         databases: those to which the release's changes were not applied.
         conflicts: files that both the release and the service have changed; the service's version stays.
-        unlisted: how many more of those two kinds there are.
+        blocked: the conflicts at which one side has a directory, and the other something else.
+        unlisted: how many more databases and conflicts there are.
         missed: the first skipped or left paths whose change has never reached the volume. Others may have been
             installed for a job and then written to, or the release does not change them.
         replaced_dir: the directory on the node that has the files which were replaced or deleted.
@@ -36,6 +57,7 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
     at: int
     databases: list[str] = []
     conflicts: list[str] = []
+    blocked: list[str] = []
     unlisted: int = 0
     missed: list[str] = []
     replaced_dir: str | None = None

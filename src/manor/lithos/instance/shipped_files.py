@@ -16,6 +16,7 @@ The files are copied, not overlaid: several containers share the directory, and 
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import hashlib
 import os
@@ -25,39 +26,18 @@ import stat
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
-
-import msgspec
 
 from manor.host.kernel.file_systems import sync_file_system
 from manor.host.kernel.files import closing_fd, remove_tree
 from manor.host.kernel.live_tree import opened_path, walk_tree
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.lithos_files.shipped_updates import Entry, ShippedFiles
 from manor.image_delivery.attributes import Attributes
 from manor.lithos.instance.database_files import Databases, is_open_in_wal_mode, marks_database_directory
 from manor.lithos.instance.shipped_marks import ShippedMarks
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """A shipped file. `content` is a file's SHA-256 or a symlink's target."""
-
-    kind: Literal["directory", "file", "executable", "symlink"]
-    content: str = ""
-    size: int = 0
-    mtime_ns: int = 0
-
-    @property
-    def is_file(self) -> bool:
-        return self.kind in ("file", "executable")
-
-    def is_same(self, other: Entry | None) -> bool:
-        return other is not None and (self.kind, self.content) == (other.kind, other.content)
-
-
-Listing = dict[str, Entry]  # by relative path, parents first
-
-
-def list_tree(top: int) -> Listing:
+def list_tree(top: int) -> ShippedFiles:
     """Hash the directories, files and symlinks below a directory."""
     entries = {path: read_entry(top, path) for path, _ in walk_tree(top)}
     return {path: entry for path, entry in sorted(entries.items()) if entry is not None}
@@ -114,33 +94,72 @@ def mark_as_shipped(top: int, shipped: Mapping[str, Entry]) -> None:
 
 
 @dataclass(kw_only=True)
-class Comparison:
-    """Decides which changes of a release apply to the directory `target`, and changes nothing."""
+class Merge(abc.ABC):
+    """Decides which changes of a release apply to the directory `target`. A subclass makes or predicts them."""
 
     target: int
     kept: list[str] = field(default_factory=list)  # shipped files of which the service's version stays
+    blocked: list[str] = field(default_factory=list)  # those of `kept` that are a directory on one side only
     is_written: bool = False  # known beforehand; otherwise the merge checks
     databases: set[str] = field(default_factory=set)  # those whose changes were skipped
     removable: Collection[str] | None = None  # the paths of `before` that a release deletes by lacking them; None: all
-    left: Listing = field(default_factory=dict)  # shipped once, and left in place since; the merge adds to it
+    left: ShippedFiles = field(default_factory=dict)  # shipped once, and left in place since; the merge adds to it
 
-    def predict(self, before: Listing, wanted: Listing) -> None:
-        """Fill `kept` and `databases` as a merge of these files into a written directory would. Raises OSError."""
-        changed = [path for path, entry in wanted.items() if not entry.is_same(before.get(path))]
-        removed = self._without_lacking([path for path in before if path not in wanted], before, wanted)
-        protected = self._protect_databases([*removed, *changed], before, wanted)
-        for path in (path for path in (*removed, *changed) if path not in protected):
-            present = read_entry(self.target, path)
-            if path not in wanted:
-                is_kept = present is not None and not _has_content(present, before[path])
-            elif present is None:
-                is_kept = self._was_deleted(path, before, wanted[path])
-            else:
-                is_kept = not self._is_replaceable(path, present, before.get(path) or self.left.get(path), wanted[path])
-            if is_kept:
+    @abc.abstractmethod
+    def _delete(self, path: str, shipped: Entry) -> None:
+        """Delete a shipped path with its mark. A directory stays if it holds anything."""
+
+    @abc.abstractmethod
+    def _put(self, path: str, before: Entry | None, wanted: Entry, *, replaces: bool) -> bool:
+        """Install a path, and return whether its directory exists."""
+
+    def _read(self, path: str) -> Entry | None:
+        return read_entry(self.target, path)
+
+    def _has_marks_in(self, directory: str) -> bool:
+        return ShippedMarks(self.target).has_any_in(directory)
+
+    def _merge(self, before: ShippedFiles, wanted: ShippedFiles) -> None:
+        changed = _to_install(before, wanted)
+        removed = [path for path in reversed(before) if _must_be_removed(before[path], wanted.get(path))]
+        if self.is_written:
+            removed = self._without_lacking(removed, before, wanted)
+        protected = self._protect_databases([*removed, *changed], before, wanted) if self.is_written else set()
+        for path in removed:
+            if path not in protected:
+                self._remove(path, before[path], wanted.get(path))
+        for path in changed:
+            if path in protected:
+                continue
+            if not self._was_deleted(path, before, wanted[path]):
+                self._install(path, before.get(path) or self.left.get(path), wanted[path])
+            elif wanted[path].kind != "directory":
                 self.kept.append(path)
+        self.left = {path: entry for path, entry in self.left.items() if path not in wanted}
 
-    def _without_lacking(self, removed: list[str], before: Listing, wanted: Listing) -> list[str]:
+    def _remove(self, path: str, shipped: Entry, successor: Entry | None) -> None:
+        if (present := self._read(path)) is None:
+            return
+        if not _has_content(present, shipped):
+            # With a successor, `_install` decides.
+            if successor is None:
+                self.kept.append(path)
+        # The marks in a directory tell what must stay deleted.
+        elif not (self.is_written and successor is None and self._has_marks_in(path)):
+            self._delete(path, shipped)
+
+    def _install(self, path: str, before: Entry | None, wanted: Entry) -> None:
+        present = self._read(path)
+        # An equal file is left alone, because the service may have it open.
+        if wanted.is_same(present) and (self.is_written or wanted.kind == "directory"):
+            return
+        is_replaceable = present is None or self._is_replaceable(path, present, before, wanted)
+        if not (is_replaceable and self._put(path, before, wanted, replaces=present is not None)):
+            self.kept.append(path)
+            if present is not None and _must_be_removed(present, wanted):
+                self.blocked.append(path)
+
+    def _without_lacking(self, removed: list[str], before: ShippedFiles, wanted: ShippedFiles) -> list[str]:
         """Return the paths that the release really deletes or replaces, and add the others to `left`."""
         if self.removable is None:
             return removed
@@ -148,7 +167,7 @@ class Comparison:
         self.left = self.left | lacking
         return [path for path in removed if path not in lacking]
 
-    def _was_deleted(self, path: str, before: Listing, wanted: Entry) -> bool:
+    def _was_deleted(self, path: str, before: ShippedFiles, wanted: Entry) -> bool:
         """Return whether the service has deleted a shipped path, here or where this directory was copied from."""
         if not self.is_written or not self._holds(path, None):
             return False
@@ -164,7 +183,7 @@ class Comparison:
                 return False
         return _has_content(read_entry(self.target, path), entry)
 
-    def _protect_databases(self, paths: list[str], before: Listing, wanted: Listing) -> set[str]:
+    def _protect_databases(self, paths: list[str], before: ShippedFiles, wanted: ShippedFiles) -> set[str]:
         """Return the paths that belong to databases, and add those databases that the release would change."""
         databases = Databases(self.target)
         protected = {path: database for path in paths if (database := databases.containing(path)) is not None}
@@ -182,7 +201,7 @@ class Comparison:
 
 
 @dataclass(kw_only=True)
-class Update(Comparison):
+class Update(Merge):
     """One merge from `source` into `target`, through the directory `scratch` on the same filesystem.
 
     Running it again completes an interrupted merge.
@@ -194,41 +213,27 @@ class Update(Comparison):
     mount_points: Collection[str] = ()  # created by lithos, so not the service's writes
     replaced_dir: Path | None = None  # created when the first file is set aside
     private: Mapping[str, Attributes] = field(default_factory=dict)  # the paths with a mode and owner of their own
+    _staged: dict[str, Path] = field(default_factory=dict, init=False)
 
-    def run(self, before: Listing, wanted: Listing) -> Listing:
+    def run(self, before: ShippedFiles, wanted: ShippedFiles) -> ShippedFiles:
         """Return the `before` of the next update. Raises OSError."""
         unchanged = {path: before[path] for path, entry in wanted.items() if entry.is_same(before.get(path))}
         if len(unchanged) == len(wanted) == len(before):
             return before
-        changed = [path for path, entry in wanted.items() if path not in unchanged or entry.kind == "directory"]
-        changed.sort(key=lambda path: _install_order(path, wanted[path]))
-        removed = [path for path in reversed(before) if _must_be_removed(before[path], wanted.get(path))]
         remove_tree(self.scratch)
         self.scratch.mkdir()
-        for number, path in enumerate(changed):
-            self._stage(path, wanted[path], self.scratch / str(number))
+        self._staged = {path: self.scratch / str(number) for number, path in enumerate(_to_install(before, wanted))}
+        for path, staged in self._staged.items():
+            self._stage(path, wanted[path], staged)
         sync_file_system(self.scratch)  # a file that a power loss has truncated would pass for the service's own
         self.is_written = self.is_written or self._has_new_writes(before, wanted)
-        if self.is_written:
-            removed = self._without_lacking(removed, before, wanted)
-        protected = self._protect_databases([*removed, *changed], before, wanted) if self.is_written else set()
-        for path in removed:
-            if path not in protected:
-                self._remove(path, before[path], wanted.get(path))
-        for number, path in enumerate(changed):
-            if path in protected:
-                continue
-            if not self._was_deleted(path, before, wanted[path]):
-                self._install(path, before.get(path) or self.left.get(path), wanted[path], self.scratch / str(number))
-            elif wanted[path].kind != "directory":
-                self.kept.append(path)
-        self.left = {path: entry for path, entry in self.left.items() if path not in wanted}
+        self._merge(before, wanted)
         mark_as_shipped(self.target, wanted | self.left)
         remove_tree(self.scratch)
         sync_file_system(self.scratch.parent)
         return wanted | unchanged
 
-    def _has_new_writes(self, before: Listing, wanted: Listing) -> bool:
+    def _has_new_writes(self, before: ShippedFiles, wanted: ShippedFiles) -> bool:
         """Return whether the service has written while the files were staged, or since a merge was interrupted."""
         try:
             return not all(
@@ -253,41 +258,28 @@ class Update(Comparison):
             _apply(staged, self.private.get(path) or Attributes(0o644 if entry.kind == "file" else 0o755, *self.owner))
         os.utime(staged, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
 
-    def _remove(self, path: str, shipped: Entry, successor: Entry | None) -> None:
+    def _delete(self, path: str, shipped: Entry) -> None:
         with opened_path(self.target, posixpath.dirname(path) or ".") as parent:
-            present = read_entry(self.target, path)
-            if parent is None or present is None:
+            if parent is None:
                 return
-            if not _has_content(present, shipped):
-                if successor is None:  # otherwise `_install` decides
-                    self.kept.append(path)
-                return
-            marks = ShippedMarks(self.target)
-            if self.is_written and successor is None and marks.has_any_in(path):  # they tell what must stay deleted
-                return
-            marks.discard(path)  # first, or a crash would make this the service's deletion
+            # The mark goes first, or a crash would make this the service's deletion.
+            ShippedMarks(self.target).discard(path)
             if shipped.kind != "directory":
                 self._set_aside(path, parent)
                 os.unlink(posixpath.basename(path), dir_fd=parent)
                 return
-            with contextlib.suppress(OSError):  # it holds files of the service
+            with contextlib.suppress(OSError):
                 os.rmdir(posixpath.basename(path), dir_fd=parent)
 
-    def _install(self, path: str, before: Entry | None, wanted: Entry, staged: Path) -> None:
-        present = read_entry(self.target, path)
-        if present is not None and present.kind == wanted.kind == "directory":
-            return
-        if self.is_written and wanted.is_same(present):  # the service may have it open
-            return
-        is_replaceable = present is None or self._is_replaceable(path, present, before, wanted)
+    def _put(self, path: str, before: Entry | None, wanted: Entry, *, replaces: bool) -> bool:
         with opened_path(self.target, posixpath.dirname(path) or ".") as parent:
-            if is_replaceable and parent is not None and os.path.isdir(parent):
-                if present is not None:
-                    self._keep_attributes(path, before, wanted, staged)
-                    self._set_aside(path, parent)
-                os.rename(staged, posixpath.basename(path), dst_dir_fd=parent)
-            else:
-                self.kept.append(path)
+            if parent is None or not os.path.isdir(parent):
+                return False
+            if replaces:
+                self._keep_attributes(path, before, wanted, self._staged[path])
+                self._set_aside(path, parent)
+            os.rename(self._staged[path], posixpath.basename(path), dst_dir_fd=parent)
+        return True
 
     def _keep_attributes(self, path: str, before: Entry | None, wanted: Entry, staged: Path) -> None:
         """Give a staged file the mode and owner of the one that it replaces, which the service may have chosen.
@@ -325,6 +317,12 @@ class Update(Comparison):
 
 def _must_be_removed(shipped: Entry, wanted: Entry | None) -> bool:
     return wanted is None or (wanted.kind == "directory") != (shipped.kind == "directory")
+
+
+def _to_install(before: ShippedFiles, wanted: ShippedFiles) -> list[str]:
+    """Return the directories of a release and the files that it changes, in the order of their installation."""
+    paths = (path for path, entry in wanted.items() if entry.kind == "directory" or not entry.is_same(before.get(path)))
+    return sorted(paths, key=lambda path: _install_order(path, wanted[path]))
 
 
 def _install_order(path: str, entry: Entry) -> tuple[bool, int]:

@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from manor.host.lithos_files.shipped_updates import Entry, ShippedFiles
 from manor.lithos.instance.database_files import Databases
-from manor.lithos.instance.shipped_files import Entry, Listing, read_entry
+from manor.lithos.instance.shipped_files import read_entry
 from manor.lithos.instance.shipped_marks import ShippedMarks
 
 _ABSENT: Final = ""
@@ -28,12 +29,12 @@ class FileHistory(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Reconciled(NamedTuple):
-    wanted: Listing  # the release's files, with the installed version in place of each outdated one
+    wanted: ShippedFiles  # the release's files, with the installed version in place of each outdated one
     history: dict[str, FileHistory]
     skipped: list[str]  # the paths that are held back for the first time
 
 
-def reconcile(target: int, history: dict[str, FileHistory], before: Listing, release: Listing) -> Reconciled:
+def reconcile(target: int, history: dict[str, FileHistory], before: ShippedFiles, release: ShippedFiles) -> Reconciled:
     """Decide which files of a release to merge into the directory `target`. Raises OSError."""
     if not before:
         history, before = _recover(target, release)
@@ -60,7 +61,7 @@ def reconcile(target: int, history: dict[str, FileHistory], before: Listing, rel
     return Reconciled(wanted, updated, skipped)
 
 
-def _recover(target: int, release: Listing) -> tuple[dict[str, FileHistory], Listing]:
+def _recover(target: int, release: ShippedFiles) -> tuple[dict[str, FileHistory], ShippedFiles]:
     """Return the history and the installed files of a directory without a record, such as a moved or restored one.
 
     Only its files with an adopted edit are known. The others are taken to be the release's.

@@ -50,8 +50,8 @@ class ShippedMarks:
             return if_unknown
         return if_unknown and directory != "" and self.has(directory, if_unknown=True)
 
-    def has_any_in(self, directory: str) -> bool:
-        return bool(_digests(self._read(directory)))
+    def has_any_in(self, directory: str, besides: Iterable[str] = ()) -> bool:
+        return bool(_digests(self._read(directory)).difference(map(_digest, besides)))
 
     def add(self, paths: Iterable[str], directories: Iterable[str]) -> None:
         """Mark paths as shipped. `directories` are those among them that get an attribute even if they are empty."""

@@ -32,6 +32,7 @@ from manor.host.lithos_files.container import DataVolume
 from manor.host.lithos_files.shipped_updates import (
     LEFT_BYTES_MAX,
     PATHS_MAX,
+    Entry,
     ShippedFiles,
     ShippedUpdate,
     append_shipped_update,
@@ -42,9 +43,7 @@ from manor.host.volumes.replaced import replaced_contents
 from manor.image_delivery.attributes import Attributes, read_attributes
 from manor.lithos.instance.database_files import Databases
 from manor.lithos.instance.shipped_files import (
-    Comparison,
-    Entry,
-    Listing,
+    Merge,
     Update,
     change_privacy,
     give_to,
@@ -55,6 +54,7 @@ from manor.lithos.instance.shipped_files import (
 )
 from manor.lithos.instance.shipped_history import FileHistory, reconcile
 from manor.lithos.instance.shipped_marks import ShippedMarks
+from manor.lithos.instance.shipped_prediction import Prediction
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 from manor.model.delivery_errors import ImageMalformed
@@ -99,11 +99,11 @@ class _Record(msgspec.Struct, kw_only=True):
 
     # The inode identifies the described directory, which `manor volumes` may replace.
     inode: int = 0
-    shipped: Listing = {}
+    shipped: ShippedFiles = {}
     # These paths of `shipped` were under version control.
     tracked: set[str] = set()
     # `Update` explains `left` and `private`.
-    left: Listing = {}
+    left: ShippedFiles = {}
     private: dict[str, Attributes] = {}
     history: dict[str, FileHistory] = {}
     # These files were written to after a container that is gone, such as a job, shipped its version of them.
@@ -153,7 +153,7 @@ class _ShippedVolume:
             return record
         return _Record(inode=inode, left=self._inherited_files(record))
 
-    def _inherited_files(self, previous: _Record) -> Listing:
+    def _inherited_files(self, previous: _Record) -> ShippedFiles:
         """Return the files that count as shipped to loaded content without marks: those of the content it replaced.
 
         A file that only the new content lacks is left out, because the service did not delete it.
@@ -254,13 +254,14 @@ class _ShippedVolume:
             left_count=len(newly_left),
         )
 
-    def report(self, comparison: Comparison, at: datetime) -> ShippedUpdate:
+    def report(self, merge: Merge, at: datetime) -> ShippedUpdate:
         return ShippedUpdate(
             volume=self.state.name,
             at=int(at.timestamp() * 1000),
-            databases=_first_paths(comparison.databases),
-            conflicts=_first_paths(comparison.kept),
-            unlisted=sum(max(0, len(paths) - PATHS_MAX) for paths in (comparison.databases, comparison.kept)),
+            databases=_first_paths(merge.databases),
+            conflicts=_first_paths(merge.kept),
+            blocked=[path for path in _first_paths(merge.kept) if path in merge.blocked],
+            unlisted=sum(max(0, len(paths) - PATHS_MAX) for paths in (merge.databases, merge.kept)),
         )
 
 
@@ -277,9 +278,7 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
         record = volume.read()
         if not (volume.is_named() or volume.has_writes(record)):
             return None
-        before = {path: entry for path, entry in record.shipped.items() if entry.is_file}
-        kinds = {path: entry.kind for path, entry in before.items()}
-        wanted = {path: Entry(kinds.get(path, "file"), digest, size) for path, (size, digest) in files.items()}
+        before, wanted = record.shipped, dict(sorted(files.items()))
         with closing_fd(os.open(volume.directory, os.O_PATH)) as target:
             # Restored content has no record. Only a file that it has in another version can hide an edit.
             if not before:
@@ -289,13 +288,13 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
                     for path, one in wanted.items()
                     if _has_path(target, path) and not marks.has_content(path, one.content)
                 }
-            comparison = Comparison(target=target, is_written=True, removable=record.tracked, left=record.left)
-            wanted, _, comparison.kept = reconcile(target, record.history, before, wanted)
-            comparison.predict(before, wanted)
-            left = _printable(_without_databases(target, _newly_left(comparison, record)))
+            wanted, _, outdated = reconcile(target, record.history, before, wanted)
+            merge = Prediction(target=target, removable=record.tracked, left=record.left, kept=outdated)
+            merge.run(before, wanted)
+            left = _printable(_without_databases(target, _newly_left(merge, record)))
     sizes = itertools.accumulate(len(json.dumps(path)) for path in left)
     listed = [path for path, size in zip(left, sizes, strict=True) if size <= LEFT_BYTES_MAX]
-    return replace(volume.report(comparison, datetime.now(UTC)), left=listed, left_count=len(left))
+    return replace(volume.report(merge, datetime.now(UTC)), left=listed, left_count=len(left))
 
 
 def without_shipped_changes(named: Path, top: int, paths: Iterable[str]) -> Iterator[str]:
@@ -312,9 +311,9 @@ def without_shipped_changes(named: Path, top: int, paths: Iterable[str]) -> Iter
             yield path
 
 
-def _newly_left(comparison: Comparison, record: _Record) -> list[str]:
+def _newly_left(merge: Merge, record: _Record) -> list[str]:
     """Return the files that stay in the volume although this release is the first to lack them."""
-    return [path for path in comparison.left.keys() - record.left.keys() if _has_file(comparison.target, path)]
+    return [path for path in merge.left.keys() - record.left.keys() if _has_file(merge.target, path)]
 
 
 def _without_databases(top: int, paths: Iterable[str]) -> list[str]:

@@ -53,16 +53,18 @@ def identity_of(index: str) -> str:
     return hashlib.sha256(_CHECKOUT_TIME.sub(r"\1 - ", index).encode()).hexdigest()
 
 
-def read_entries(file: Path) -> dict[str, Entry]:
-    """Read the `files` index of a layer or image."""
+def read_entries(file: Path, prefix: str = "") -> dict[str, Entry]:
+    """Read the `files` index of a layer or image, or only its paths with a prefix."""
     entries = {}
+    start = f" {_escaped(prefix)}" if prefix else ""
     with open(file, encoding="utf-8") as lines:
-        for line in lines:
+        for line in (line for line in lines if start in line):
             kind, mode, owner, size, time, content, attributes, path = line.split()
             content, attributes, path = unescape(content), unescape(attributes), unescape(path)
             if path != "." and not _NOT_NAMES.isdisjoint(path.split("/")):  # path traversal
                 raise PreparationError(f"{file} names `{path}`, which vagga never writes; remove it and build again")
-            entries[path] = Entry(kind, int(mode, 8), owner, int(size), int(time), content, attributes)
+            if path.startswith(prefix):
+                entries[path] = Entry(kind, int(mode, 8), owner, int(size), int(time), content, attributes)
     return entries
 
 

@@ -30,7 +30,7 @@ class ShippedConflicts:
         try:
             listings = msgspec.convert(request.json(), dict[str, ShippedFiles])
         except msgspec.ValidationError:
-            raise HttpProblem(400, 'expected {"VOLUME": {"PATH": [SIZE, "SHA256"]}}') from None
+            raise HttpProblem(400, 'expected {"VOLUME": {"PATH": ["KIND", "CONTENT", SIZE]}}') from None
         role = request.parameters["role"]
         schedule = self._schedule()
         sandbox = schedule.sandbox_of(role)

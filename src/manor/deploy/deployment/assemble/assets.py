@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -96,9 +95,7 @@ def _find_problem(root: Path, directory: str) -> str | None:
 
 
 def _asset_sizes(root: Path, directory: str) -> list[int]:
-    files = files_below(root, directory).items()
-    start = len(os.fsencode(directory))
-    return [file.size for path, file in files if is_asset(os.fsdecode(path[start:]), file.size)]
+    return [file.size for path, file in files_below(root, directory).items() if is_asset(path, file.size)]
 
 
 def _suggest(root: Path) -> str | None:

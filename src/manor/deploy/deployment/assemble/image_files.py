@@ -6,10 +6,11 @@ import contextlib
 import os
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from manor.image_delivery.layers import read_layer_file
 from manor.image_delivery.source import shared_layers
+from manor.vagga.image_store.file_index import Entry, read_entries
 
 ReadFiles = Callable[
     [Path, Collection[str]], Mapping[str, bytes]
@@ -19,22 +20,20 @@ _TEXT_BYTES_MAX: Final = 256 * 1024  # Redis's sample config has over 100 KiB
 _BINARY_BYTES_MAX: Final = 64
 
 
-class ListedFile(NamedTuple):
-    size: int
-    digest: str
-
-
-def files_below(root: Path, directory: str) -> dict[bytes, ListedFile]:
-    """Return the regular files that vagga has listed below a directory, by their paths without the first slash."""
-    from manor.image_delivery.manifest import read_cached_hashes
-
-    files: dict[bytes, ListedFile] = {}
+def entries_below(root: Path, directory: str) -> dict[str, Entry]:
+    """Return what vagga has listed below an absolute directory of an image, by paths relative to that."""
+    prefix = f"{directory}/".lstrip("/")
+    entries: dict[str, Entry] = {}
     for layer in (*shared_layers(root).values(), root):
         deletions = read_layer_file(layer)
-        files = {path: file for path, file in files.items() if not deletions.hides(path)}
-        listed = read_cached_hashes(layer.parent / "files", os.fsencode(directory[1:] + "/"))
-        files |= {path: ListedFile(size, digest) for path, (size, _, digest) in listed.items()}
-    return files
+        entries = {path: entry for path, entry in entries.items() if not deletions.hides(os.fsencode(path))}
+        with contextlib.suppress(FileNotFoundError):
+            entries |= read_entries(layer.parent / "files", prefix)
+    return {path.removeprefix(prefix): entry for path, entry in entries.items()}
+
+
+def files_below(root: Path, directory: str) -> dict[str, Entry]:
+    return {path: entry for path, entry in entries_below(root, directory).items() if entry.kind == "f"}
 
 
 def read_image_files(root: Path, paths: Collection[str]) -> dict[str, bytes]:

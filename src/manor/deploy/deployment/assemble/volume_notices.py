@@ -138,6 +138,6 @@ def _mount_notices(
 
 def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str | None:
     """Hash the image's files that a volume covers. None if there are none."""
-    hidden = {os.fsencode(path[1:]) for path in config.hidden_files}
-    covered = sorted((path, file.digest) for path, file in files_below(root, mount_point).items() if path not in hidden)
+    files = {f"{mount_point}/{path}": file.content for path, file in files_below(root, mount_point).items()}
+    covered = sorted((os.fsencode(path[1:]), files[path]) for path in files.keys() - config.hidden_files)
     return hashlib.sha256(repr(covered).encode()).hexdigest()[:16] if covered else None
