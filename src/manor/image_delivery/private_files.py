@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from manor.config.errors import name_first
 from manor.config.findings import Finding, Severity
 from manor.image_delivery.attributes import uses_attributes
 
@@ -27,8 +28,8 @@ def check_private_files(root: Path, image_name: str) -> Iterator[Finding]:
     if uses_attributes(root) or not (paths := sorted(_private_paths(root, "/"))):
         return
     named = shlex.join(paths[:NAMED_MAX])
-    more = f" and {len(paths) - NAMED_MAX} more" if len(paths) > NAMED_MAX else ""
-    cause = f"only its owner may read {named}{more}, but a native container can read every file of its image"
+    listed = name_first([shlex.quote(path) for path in paths], NAMED_MAX, separator=" ")
+    cause = f"only its owner may read {listed}, but a native container can read every file of its image"
     remedy = f"take secrets out of the image, and end its build with `chmod -R o+rX {named}` for what is none"
     yield Finding(Severity.HAZARD, cause, image_name, remedy)
 

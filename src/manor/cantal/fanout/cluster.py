@@ -46,6 +46,7 @@ from manor.cantal.promql.diagnostics import Annotations, QueryFailed, QueryTimeo
 from manor.cantal.promql.engine import Evaluation, QueryResult, Steps
 from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse, resolve_at_modifiers, to_promql
 from manor.cantal.store.store import Store
+from manor.config.errors import name_first
 from manor.http.trust.errors import BadSeal
 from manor.http.trust.keys import PurposeKeys
 from manor.http.trust.requests import sign
@@ -427,6 +428,5 @@ def _add_notes(into: Annotations, answers: Sequence[DecodedResponse], notes: Ann
 
 def missing_nodes_warning(missing: Sequence[Missing], members: int) -> str:
     """The warning: `missing 2 of 5 nodes: beta (dead for 40 s), gamma (no answer in 3 s)`."""
-    named = ", ".join(f"{one.name} ({one.reason})" for one in missing[:NAMED_MAX])
-    more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
-    return f"missing {len(missing)} of {members} nodes: {named}{more}"
+    named = name_first([f"{one.name} ({one.reason})" for one in missing], NAMED_MAX)
+    return f"missing {len(missing)} of {members} nodes: {named}"

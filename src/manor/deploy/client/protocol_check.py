@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, name_first
 from manor.config.findings import warn
 from manor.model.protocol import PROTOCOL
 
@@ -80,5 +80,4 @@ def describe_mismatch(protocols: Mapping[str, int]) -> str | None:
 
 
 def _name(nodes: list[str]) -> str:
-    more = len(nodes) - _NAMES_MAX
-    return ", ".join(nodes[:_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
+    return name_first(nodes, _NAMES_MAX)

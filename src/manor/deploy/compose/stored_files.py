@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.config.errors import ManorError, visible
+from manor.config.errors import ManorError, name_first, visible
 from manor.config.files import read_input
 from manor.config.findings import Finding, Severity
 from manor.deploy.compose.env_entries import ENV_KINDS, join_file, read_values, refers_to_itself, split_file
@@ -147,7 +147,7 @@ class StoredFiles:
                 remedy = f"{push} stores yours, and {pull} replaces it"
                 yield Finding(Severity.WARNING, visible(problem), remedy=visible(remedy))
         if names := sorted(self._overriding_variables() - self._exported_variables()):
-            problem = f"the shell's {_listed(names)} is not used, because the cluster's .env has another value"
+            problem = f"the shell's {name_first(names, _NAMES_SHOWN_MAX)} is not used, because the cluster's .env has another value"
             remedy = f"unset it in the shell, or see `manor env unset {names[0]} -p {self._project}`"
             yield Finding(Severity.HAZARD, problem, remedy=remedy)
 
@@ -186,7 +186,7 @@ def describe_difference(path: Path, stored: list[EnvEntry]) -> str | None:
     changed = [entry.name for entry, _ in describe_edit(present, edit_towards(present, {file: local}))]
     if not changed:
         return None
-    return f" in {_listed(sorted(filter(None, changed)))}" if any(changed) else ""
+    return f" in {name_first(sorted(filter(None, changed)), _NAMES_SHOWN_MAX)}" if any(changed) else ""
 
 
 def read_entries(path: Path, file: str, kind: FileKind) -> list[EnvEntry]:
@@ -227,8 +227,3 @@ def _secret_paths(project: Project) -> list[Path]:
     """Return the files of `secrets`. The project need not be valid."""
     secrets = (project.data.get("secrets") or {}).values()
     return [Path(os.path.normpath(secret["file"])) for secret in secrets if secret and secret.get("file")]
-
-
-def _listed(names: list[str]) -> str:
-    shown = ", ".join(names[:_NAMES_SHOWN_MAX])
-    return shown if len(names) <= _NAMES_SHOWN_MAX else f"{shown} and {len(names) - _NAMES_SHOWN_MAX} more"

@@ -18,7 +18,7 @@ from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
-from manor.config.errors import visible
+from manor.config.errors import name_first, visible
 from manor.config.findings import Finding, Severity
 from manor.deploy.compose.git_files import is_ignored
 from manor.deploy.compose.images import project_root
@@ -193,9 +193,7 @@ def _mount_of(path: str, mounts: list[_Mount]) -> _Mount | None:
 
 def _lacking(project: str, mount: _Mount, paths: list[str], unlisted: int) -> Finding:
     """Describe untracked files that the user may have deleted, or that a fresh clone has never had."""
-    names = ", ".join(shown_path(mount.source / path) for path in paths[:_NAMED_MAX])
-    if more := len(paths[_NAMED_MAX:]) + unlisted:
-        names += f" and {more} more"
+    names = name_first([shown_path(mount.source / path) for path in paths], _NAMED_MAX, unlisted=unlisted)
     arguments = ["PATH..."] if unlisted else [mount.in_container(path) for path in paths]
     command = shlex.join(["manor", "exec", f"{project}/{mount.service}", "rm", *arguments])
     cause = f"this checkout lacks untracked files that the running release has, and they would not be deleted: {names}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.config.errors import visible
+from manor.config.errors import name_first, visible
 from manor.deploy.deployment.release import BuiltRelease
 from manor.image_delivery.manifest import read_cached_hashes
 from manor.image_delivery.progress import PERCENT_STEP, Display, QuietDisplay, is_live
@@ -30,10 +30,7 @@ def describe_image(release: BuiltRelease, name: str) -> str | None:
             part = f", layer {parts.index(name) + 1} of {len(parts)}"
     if not names:
         return None
-    listed = ", ".join(sorted(names)[:_NAMES_MAX])
-    if len(names) > _NAMES_MAX:
-        listed += f" and {len(names) - _NAMES_MAX} more"
-    return visible(listed) + part
+    return visible(name_first(sorted(names), _NAMES_MAX)) + part
 
 
 def upload_display(display: Display, release: BuiltRelease, name: str) -> Display:

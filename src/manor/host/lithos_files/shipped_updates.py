@@ -8,6 +8,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from manor.config.errors import name_first
 from manor.host.kernel.files import locked_directory, write_whole
 
 PATHS_MAX: Final = 20  # of each kind, in one update
@@ -73,9 +74,7 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
         if self.unlisted:
             yield f"{self.unlisted} more files are not updated"
         if self.left:
-            names = ", ".join(f"`{path}`" for path in self.left[:3])
-            if self.left_count > 3:
-                names += f" and {self.left_count - 3} more"
+            names = name_first([f"`{path}`" for path in self.left], 3, unlisted=self.left_count - len(self.left))
             yield f"untracked files that this release lacks are kept: {names}; `manor run SERVICE rm FILE` deletes one"
 
     def describe_replaced(self) -> Iterator[str]:

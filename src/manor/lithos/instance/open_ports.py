@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from manor.config.errors import name_first
 from manor.host.kernel.tcp_sockets import listening_addresses
 from manor.lithos.network import dns
 from manor.lithos.validation.results import Address
@@ -17,9 +18,7 @@ def describe_open_ports(pid: int) -> str:
     if not sockets:
         return "the container listens on no TCP port"
     addresses = [str(Address(host, port)) for port, host in sorted({(port, str(host)) for host, port in sockets})]
-    listed = ", ".join(addresses[:_LISTED_MAX])
-    if len(addresses) > _LISTED_MAX:
-        listed += f" and {len(addresses) - _LISTED_MAX} more"
+    listed = name_first(addresses, _LISTED_MAX)
     if any(host.is_loopback or host.is_unspecified for host, _ in sockets):
         return f"the container listens on {listed}"
     return f"the container listens on {listed}, but not on localhost"

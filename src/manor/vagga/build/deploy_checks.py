@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from manor.config.errors import name_first
 from manor.host.kernel import rooted_paths
 from manor.vagga.image_store.file_index import Entry, read_entries
 from manor.vagga.image_store.store import Image
@@ -96,6 +97,4 @@ def _checked_by_time(path: Path) -> bool:
 
 
 def _named(paths: list[str]) -> str:
-    shown = ", ".join(f"/{path}" for path in sorted(paths)[:NAMED_MAX])
-    more = len(paths) - NAMED_MAX
-    return f"{shown} and {more} more" if more > 0 else shown
+    return name_first([f"/{path}" for path in sorted(paths)], NAMED_MAX)

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.config.errors import visible
+from manor.config.errors import name_first, visible
 from manor.deploy.compose.encryption import Encryptor
 from manor.deploy.compose.parser.interpolation import PASSWORD_NAME
 from manor.deploy.compose.parser.model import Located, Project, from_disk
@@ -163,8 +163,7 @@ def _describe_loss(file: str, names: Collection[str], project: Project) -> str:
 
 
 def _listed(names: Collection[str]) -> str:
-    shown = ", ".join(map(visible, sorted(names)[:NAMES_SHOWN_MAX]))
-    return shown if len(names) <= NAMES_SHOWN_MAX else f"{shown} and {len(names) - NAMES_SHOWN_MAX} more"
+    return visible(name_first(sorted(names), NAMES_SHOWN_MAX))
 
 
 def _relative(project: Project, source: Path | None) -> str:

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
+from manor.config.errors import name_first
 from manor.model import responses
 from manor.model.data_observation import DataRequest
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
@@ -276,10 +277,7 @@ def _why_unplaced(placed: Placed) -> str:
     by_reason: dict[str, list[str]] = {}
     for host, reason in sorted(placed.excluded.items()):
         by_reason.setdefault(reason, []).append(host)
-    return "; ".join(
-        f"{', '.join(hosts[:3])}{f' and {len(hosts) - 3} more' if len(hosts) > 3 else ''}: {reason}"
-        for reason, hosts in by_reason.items()
-    )
+    return "; ".join(f"{name_first(hosts, 3)}: {reason}" for reason, hosts in by_reason.items())
 
 
 def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
