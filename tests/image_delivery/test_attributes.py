@@ -10,10 +10,11 @@ from manor.deploy.client.push import Options, push
 from manor.host.kernel.id_map import IdRange
 from manor.http.client import Client
 from manor.http.service import Service, start
-from manor.image_delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
+from manor.image_delivery.attributes import ATTRIBUTES_FILE, read_attributes
 from manor.image_delivery.manifest import build, parse
 from manor.image_delivery.progress import LinesDisplay
 from manor.model.delivery_errors import ImageMalformed
+from manor.model.file_attributes import Attributes
 from tests.image_delivery.test_receiver import Node
 
 SPECIAL = {b"a key": Attributes(0o600, 0, 0), b"shared": Attributes(0o2775, 0, 0), b"tmp": Attributes(0o1777, 0, 0)}

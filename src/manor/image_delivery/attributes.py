@@ -14,38 +14,17 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from msgspec import Struct
-
 from manor.config.files import decode_text
 from manor.image_delivery.layers import LAYER_FILE
 from manor.model.delivery_errors import ImageMalformed
+from manor.model.file_attributes import Attributes
 from manor.model.path_names import escape_path, is_relative_path, unescape_path
 
 ATTRIBUTES_FILE: Final = ".manor-attributes"
 FILE_BYTES_MAX: Final = 64 * 1024 * 1024  # always smaller than its manifest
 OCI_CONFIG: Final = "config/image.yaml"
-ID_MAX: Final = 65_535
 
-_SYNTAX: Final = re.compile(rb"([0-7]{1,4}) ([0-9]{1,5}):([0-9]{1,5})")
 _WRITABLE_ROOT: Final = re.compile(rb"""\bwritable[-_]root["']?\s*:""")
-
-
-class Attributes(Struct, frozen=True):
-    """Permission bits, and the owner as the container sees it."""
-
-    mode: int
-    uid: int
-    gid: int
-
-    def __bytes__(self) -> bytes:
-        return b"%o %d:%d" % (self.mode, self.uid, self.gid)
-
-    @classmethod
-    def parse(cls, text: bytes) -> Attributes:
-        match = _SYNTAX.fullmatch(text)
-        if match is None or max(int(match[2]), int(match[3])) > ID_MAX:
-            raise ValueError(f"expected `MODE UID:GID`, with an octal mode and ids up to {ID_MAX}")
-        return cls(int(match[1], 8), int(match[2]), int(match[3]))
 
 
 def uses_attributes(root: Path) -> bool:

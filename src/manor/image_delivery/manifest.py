@@ -33,8 +33,9 @@ from msgspec.structs import replace
 
 from manor.host.kernel.holes import sha256_of
 from manor.host.kernel.id_map import IdMap, IdNotMapped, to_inside
-from manor.image_delivery.attributes import ATTRIBUTES_FILE, ID_MAX, Attributes, read_attributes, uses_attributes
+from manor.image_delivery.attributes import ATTRIBUTES_FILE, read_attributes, uses_attributes
 from manor.model.delivery_errors import ImageMalformed
+from manor.model.file_attributes import ID_MAX, Attributes
 from manor.model.path_names import escape_path, is_relative_path, unescape_path
 
 HEAD: Final = b"manor-manifest 1"

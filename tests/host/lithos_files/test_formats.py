@@ -372,3 +372,13 @@ def test_ps_draws_a_tree() -> None:
 def test_sizes_and_uptimes() -> None:
     assert [size(n) for n in (0, 1023, 1024, 2**20, 3 * 2**30)] == ["0B", "1023B", "1.0kiB", "1.0MiB", "3.0GiB"]
     assert [uptime(s) for s in (59, 60, 3600, 90061, 3 * 86400)] == ["59s", "1m0s", "1h0m0s", "1d1h1m", "3days"]
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [("775 33:33", None), ("2775 33:33", "set-id or sticky"), ("775 65536:0", "ids up to 65535"), ("775", "UID:GID")],
+)
+def test_a_volume_takes_a_plain_mode_and_ids_of_the_sandbox(text, problem):
+    file = f"executable: /app\nvolumes: {{/data: !Volume {{attributes: '{text}'}}}}".encode()
+    with pytest.raises(ConfigError, match=problem) if problem else contextlib.nullcontext():
+        assert load(file, "c", process_config.ContainerConfig, LITHOS).value.volumes["/data"].attributes == text

@@ -24,8 +24,8 @@ from manor.deploy.compose.desktop_files import without_desktop_files
 from manor.deploy.compose.git_files import is_ignored
 from manor.deploy.compose.mount_history import MountHistory
 from manor.deploy.compose.mount_options import declared_kinds
+from manor.deploy.compose.mounted_modes import find_opened, read_entries
 from manor.deploy.compose.parser.model import Diagnostics, Project
-from manor.deploy.compose.private_modes import find_opened, read_entries
 from manor.deploy.compose.secret_files import KEY_NAME, SECRET_NAME
 from manor.deploy.compose.service import Target
 from manor.deploy.compose.source_trees import image_has_files

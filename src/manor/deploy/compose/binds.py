@@ -18,9 +18,9 @@ from manor.deploy.compose.desktop_files import DESKTOP_FILES, without_desktop_fi
 from manor.deploy.compose.generated import GeneratedVolume, HostDirectory
 from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.mount_notices import setting_for, setting_for_path
+from manor.deploy.compose.mounted_modes import find_opened, find_private, read_entries
 from manor.deploy.compose.network_mode import is_on_host_network
 from manor.deploy.compose.parser.resolve import shown_path
-from manor.deploy.compose.private_modes import find_opened, find_private, read_entries
 from manor.deploy.compose.secret_files import KEY_NAME, SECRET_NAME, secret_files
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import image_has_files, is_source_tree

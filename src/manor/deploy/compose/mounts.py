@@ -17,18 +17,18 @@ from manor.config.files import read_at_most
 from manor.deploy.compose.bind_sources import BindSources
 from manor.deploy.compose.binds import EMPTY_DIRECTORY, Binds
 from manor.deploy.compose.generated import EncryptedFile, GeneratedVolume, NamedVolume, TmpfsMount, UnnamedVolume
+from manor.deploy.compose.mounted_modes import find_private, read_entries
 from manor.deploy.compose.network_mode import anchor_volume
 from manor.deploy.compose.parser.model import PrivateFile, Project, explain_unreadable
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.parser.short_syntax import parse_boolean, parse_bytes
-from manor.deploy.compose.private_modes import find_private, read_entries
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.deploy.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
 from manor.deploy.compose.steps import EnsureDirStep, GeneratedStep, TextStep
 from manor.host.lithos_files.container import DataVolume, ImagePath, RootDir
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
-from manor.image_delivery.attributes import Attributes
+from manor.model.file_attributes import Attributes
 from manor.vagga.steps.image_config import REPLICAS_MAX, VolumePolicy, volume_mount_points
 from manor.vagga.steps.image_overrides import ImageConfig
 

@@ -147,7 +147,8 @@ class StoredFiles:
                 remedy = f"{push} stores yours, and {pull} replaces it"
                 yield Finding(Severity.WARNING, visible(problem), remedy=visible(remedy))
         if names := sorted(self._overriding_variables() - self._exported_variables()):
-            problem = f"the shell's {name_first(names, _NAMES_SHOWN_MAX)} is not used, because the cluster's .env has another value"
+            listed = name_first(names, _NAMES_SHOWN_MAX)
+            problem = f"the shell's {listed} is not used, because the cluster's .env has another value"
             remedy = f"unset it in the shell, or see `manor env unset {names[0]} -p {self._project}`"
             yield Finding(Severity.HAZARD, problem, remedy=remedy)
 

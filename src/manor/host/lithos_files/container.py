@@ -23,6 +23,7 @@ from manor.host.lithos_files.field_types import (
     span_up_to,
 )
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
+from manor.model.file_attributes import Attributes
 from manor.model.names import PLAIN_NAME
 
 
@@ -139,10 +140,11 @@ _VolumeName = Annotated[str, Pattern(PLAIN_NAME.pattern, "write up to 64 letters
 
 
 def _attributes_problem(text: str) -> str | None:
-    match = re.fullmatch(r"[0-7]{3} ([0-9]{1,5}):([0-9]{1,5})", text)
-    if match is None or max(map(int, match.groups())) >= OWN_IDS_COUNT:
-        return f"expected an octal mode and ids up to {OWN_IDS_COUNT - 1}, as in `775 33:33`"
-    return None
+    try:
+        mode = Attributes.parse(text.encode()).mode
+    except ValueError as error:
+        return f"{error}, as in `775 33:33`"
+    return "a mode cannot have set-id or sticky bits; write up to 777" if mode > 0o777 else None
 
 
 class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):

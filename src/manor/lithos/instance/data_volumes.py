@@ -20,8 +20,8 @@ from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.host.lithos_files.container import DataVolume
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
-from manor.image_delivery.attributes import Attributes
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
+from manor.model.file_attributes import Attributes
 
 NOBODY: Final = 65_534
 

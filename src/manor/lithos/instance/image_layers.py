@@ -27,7 +27,7 @@ from manor.host.container.plan import capability_mask
 from manor.host.kernel import mounts, namespaces
 from manor.host.kernel.files import closing_fd, locked_directory, remove_tree
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.image_delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
+from manor.image_delivery.attributes import ATTRIBUTES_FILE, read_attributes
 from manor.image_delivery.hard_links import read_links
 from manor.image_delivery.layers import lower_layers, read_layer_file
 from manor.image_delivery.named_pipes import PIPES_FILE, change_file_type, read_pipes
@@ -37,6 +37,7 @@ from manor.lithos.instance.own_ids import bind_source, user_namespace
 from manor.lithos.instance.shared_inodes import LinkedFile, copy_up, find_linked_files, restore_links
 from manor.lithos.validation.capabilities import INEFFECTIVE
 from manor.model.delivery_errors import ImageMalformed
+from manor.model.file_attributes import Attributes
 
 ROOT: Final = "root"
 DELETIONS: Final = "deletions"  # beside an attributes layer

@@ -32,9 +32,9 @@ from manor.host.kernel.files import closing_fd, remove_tree
 from manor.host.kernel.live_tree import opened_path, walk_tree
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.host.lithos_files.shipped_updates import Entry, ShippedFiles
-from manor.image_delivery.attributes import Attributes
 from manor.lithos.instance.database_files import Databases, is_open_in_wal_mode, marks_database_directory
 from manor.lithos.instance.shipped_marks import ShippedMarks
+from manor.model.file_attributes import Attributes
 
 
 def list_tree(top: int) -> ShippedFiles:
@@ -69,8 +69,8 @@ def give_to(top: int, paths: Collection[str], owner: tuple[int, int]) -> None:
                 os.chown(f"/proc/self/fd/{fd}", *owner)
 
 
-def change_privacy(top: int, before: Mapping[str, Attributes], wanted: Mapping[str, Attributes]) -> None:
-    """Close or open the entries whose private mode a release changes, also those that the service has edited.
+def change_attributes(top: int, before: Mapping[str, Attributes], wanted: Mapping[str, Attributes]) -> None:
+    """Close or open the entries whose own mode a release changes, also those that the service has edited.
 
     An entry that was opened for another user stays so, because git stores neither that mode nor the owner.
     """
@@ -212,7 +212,7 @@ class Update(Merge):
     owner: tuple[int, int]
     mount_points: Collection[str] = ()  # created by lithos, so not the service's writes
     replaced_dir: Path | None = None  # created when the first file is set aside
-    private: Mapping[str, Attributes] = field(default_factory=dict)  # the paths with a mode and owner of their own
+    attributes: Mapping[str, Attributes] = field(default_factory=dict)  # the paths with a mode and owner of their own
     _staged: dict[str, Path] = field(default_factory=dict, init=False)
 
     def run(self, before: ShippedFiles, wanted: ShippedFiles) -> ShippedFiles:
@@ -255,7 +255,9 @@ class Update(Merge):
         if entry.kind == "symlink":
             os.chown(staged, *self.owner, follow_symlinks=False)
         else:
-            _apply(staged, self.private.get(path) or Attributes(0o644 if entry.kind == "file" else 0o755, *self.owner))
+            _apply(
+                staged, self.attributes.get(path) or Attributes(0o644 if entry.kind == "file" else 0o755, *self.owner)
+            )
         os.utime(staged, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
 
     def _delete(self, path: str, shipped: Entry) -> None:
@@ -284,7 +286,7 @@ class Update(Merge):
     def _keep_attributes(self, path: str, before: Entry | None, wanted: Entry, staged: Path) -> None:
         """Give a staged file the mode and owner of the one that it replaces, which the service may have chosen.
 
-        That one has the release's changes to private modes already, from `change_privacy`.
+        That one has the release's changes to own modes already, from `change_attributes`.
         """
         if not wanted.is_file or (before is not None and before.kind != wanted.kind):
             return

@@ -40,12 +40,12 @@ from manor.host.lithos_files.shipped_updates import (
 from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
 from manor.host.volumes.replaced import replaced_contents
-from manor.image_delivery.attributes import Attributes, read_attributes
+from manor.image_delivery.attributes import read_attributes
 from manor.lithos.instance.database_files import Databases
 from manor.lithos.instance.shipped_files import (
     Merge,
     Update,
-    change_privacy,
+    change_attributes,
     give_to,
     has_changes,
     list_tree,
@@ -58,6 +58,7 @@ from manor.lithos.instance.shipped_prediction import Prediction
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 from manor.model.delivery_errors import ImageMalformed
+from manor.model.file_attributes import Attributes
 
 
 class _User(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +73,7 @@ class _User(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether its files are a copy of someone's checkout, rather than the result of a build."""
         return posixpath.dirname(self.source) == CONTENT_DIRECTORY
 
-    def private_paths(self) -> dict[str, Attributes]:
+    def own_attributes(self) -> dict[str, Attributes]:
         """Return the entries of a checkout with a mode and owner of their own. The directory itself is `.`."""
         if not self.ships_checkout:
             return {}
@@ -102,9 +103,9 @@ class _Record(msgspec.Struct, kw_only=True):
     shipped: ShippedFiles = {}
     # These paths of `shipped` were under version control.
     tracked: set[str] = set()
-    # `Update` explains `left` and `private`.
+    # `Update` explains `left` and `attributes`.
     left: ShippedFiles = {}
-    private: dict[str, Attributes] = {}
+    attributes: dict[str, Attributes] = {}
     history: dict[str, FileHistory] = {}
     # These files were written to after a container that is gone, such as a job, shipped its version of them.
     rewritten: set[str] = set()
@@ -210,12 +211,12 @@ class _ShippedVolume:
                 record.history = history
             record.is_updating = True
             self.write(record)
-            private = user.private_paths()
-            left = (path for path in record.private if _has_path(target, path) and not _has_path(source, path))
-            wanted = {path: record.private[path] for path in left} | private
-            wanted |= {path: one for path, one in record.private.items() if files.get(path) != release.get(path)}
-            change_privacy(target, record.private, wanted)
-            record.private = wanted
+            own = user.own_attributes()
+            left = (path for path in record.attributes if _has_path(target, path) and not _has_path(source, path))
+            wanted = {path: record.attributes[path] for path in left} | own
+            wanted |= {path: one for path, one in record.attributes.items() if files.get(path) != release.get(path)}
+            change_attributes(target, record.attributes, wanted)
+            record.attributes = wanted
             top = os.fstat(target)
             update = Update(
                 source=source,
@@ -227,7 +228,7 @@ class _ShippedVolume:
                 replaced_dir=replaced_dir,
                 removable=record.tracked if user.ships_checkout else None,
                 left=record.left,
-                private=private,
+                attributes=own,
                 kept=outdated,
             )
             record.shipped = update.run(before, files)
@@ -392,7 +393,7 @@ def _add_user(
     if instance.identity.uid != 0 and not all(mount.read_only for mount in options):
         with closing_fd(os.open(volume.directory, os.O_PATH)) as top:
             if os.fstat(top).st_uid == 0:
-                public = {".", *record.shipped} - record.private.keys()
+                public = {".", *record.shipped} - record.attributes.keys()
                 give_to(top, public, (instance.identity.uid, instance.identity.gid))
     update = volume.update(record, user)
     covered = _covered_paths(instance, mounts)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from manor.config.units import Pattern
 from manor.host.kernel import rooted_paths
 from manor.host.kernel.holes import read_chunks, write_range
-from manor.image_delivery.attributes import Attributes
+from manor.model.file_attributes import Attributes
 from manor.model.path_names import escape_path
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.file_index import Entry

@@ -16,7 +16,7 @@ from pathlib import Path
 from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.parser.model import Project
 from manor.deploy.compose.secret_files import SECRET_NAME
-from manor.image_delivery.attributes import ID_MAX, Attributes
+from manor.model.file_attributes import ID_MAX, Attributes
 from manor.vagga.inputs.context_modes import kept_mode
 from manor.vagga.inputs.file_selection import FileFilter
 
