@@ -14,6 +14,7 @@ from manor import VERSION, cli
 from manor.cli import project
 from manor.cli.nodes import status
 from manor.cli.services import logs, tunnel
+from manor.cli.targets import find_manifest
 from manor.config.errors import ManorError
 from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.http.client import Client, Failover, NoConnection
@@ -92,13 +93,13 @@ def test_a_project_is_found_from_below_and_errors_have_a_place(tmp_path: Path) -
     (tmp_path / "a/b").mkdir(parents=True)
     file = tmp_path / "manor.yaml"
     file.write_text("roles:\n  site: { image: deploy, release: release.yaml }\n")
-    found = project.find_project(tmp_path / "a/b")
+    found = find_manifest(tmp_path / "a/b")
     assert found is not None and found[0] == tmp_path and list(found[1].roles) == ["site"]
     with pytest.raises(ManorError, match=r"manor\.yaml has no role `shop`; it has site"):
         project.wanted_roles(found[1], ["shop"])
     file.write_text("roles:\n  site: { release: release.yaml }\n")
     with pytest.raises(ManorError, match=rf"^{file}:2:\d+: .*image"):
-        project.find_project(tmp_path)
+        find_manifest(tmp_path)
 
 
 # --- status, logs, doctor ---------------------------------------------------------------------------------------------

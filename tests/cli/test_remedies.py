@@ -111,8 +111,8 @@ def test_suggested_commands_parse():
 
 
 def completed(command, cluster="prod", files=(), project=None):
-    options = argparse.Namespace(cluster=cluster, compose_files=files, project_name=project)
-    text = complete_commands(f"run `manor {command}` first", options, _common_options)
+    options = argparse.Namespace(cluster=cluster, compose_files=files, project_name=project, target=None)
+    text = complete_commands(f"run `manor {command}` first", options, _common_options, options)
     return text.removeprefix("run `manor ").removesuffix("` first")
 
 

@@ -19,7 +19,10 @@ _DEPLOY_GC_THRESHOLD: Final = 500_000
 # The options that may stand before the command's name, as in `docker compose`.
 _LEADING_OPTIONS: Final = {"-p": "--project-name", "-f": "--file"} | {
     f"--{name}": f"--{name}"
-    for name in "project-name file env-file profile cluster project-directory ansi progress parallel".split()  # noqa: SIM905
+    for name in (
+        *("project-name", "file", "env-file", "profile", "cluster", "target"),
+        *("project-directory", "ansi", "progress", "parallel"),
+    )
 }
 _LEADING_SWITCHES: Final = ("--dry-run", "--compatibility", "--all-resources")
 
@@ -183,7 +186,8 @@ def _help() -> str:
             "",
             "To begin: `manor setup HOST...` once, then `manor deploy` next to compose.yaml.",
             "Commands act on the project in this directory. Choose another with -p NAME,",
-            "-f FILE or --env-file FILE, and another cluster with --cluster NAME.",
+            "-f FILE or --env-file FILE, another cluster with --cluster NAME,",
+            "or all of these with --target NAME from manor.yaml.",
             "Run `manor SUBCOMMAND --help` for details.",
         ]
     )

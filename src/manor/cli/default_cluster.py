@@ -6,13 +6,14 @@ import socket
 from pathlib import Path
 
 from manor.cli import project
+from manor.cli.targets import find_manifest
 from manor.deploy.provision.clusters import DEFAULT, kept
 
 
 def default_cluster(port: int) -> str | None:
     """Return the cluster that `manor` would use in this directory, or None for the local daemon on `port`."""
-    manifest = project.find_project(Path.cwd())
-    name = DEFAULT if manifest is None else manifest[1].cluster
+    manifest = find_manifest(Path.cwd())
+    name = DEFAULT if manifest is None else manifest[1].default_cluster
     is_reachable = name in kept() or "@" in name or "." in name
     if manifest is not None and is_reachable:
         return name

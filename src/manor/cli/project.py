@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.config.dialect import VERWALTER
+from manor.cli.targets import ChosenTarget, Manifest, NoProject, find_manifest
 from manor.config.errors import ConfigError, ManorError, NotFound
-from manor.config.loader import load
-from manor.deploy.deployment.manifest import FILE, ProjectRole
+from manor.deploy.deployment.manifest import FILE, ProjectRole, Target
+from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.provision.clusters import DEFAULT, Cluster, kept
 from manor.deploy.provision.remote import THIS_MACHINE
 from manor.model.responses import Status
@@ -29,36 +29,14 @@ if TYPE_CHECKING:
 OF_A_NODE: Final = Path("/run/verwalter")  # exists on machines that have the package
 
 
-class NoProject(ManorError):
-    """No manor.yaml was found."""
-
-    exit_status = 2
-
-
-class Project(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of manor.yaml."""
-
-    cluster: str = DEFAULT
-    roles: dict[str, ProjectRole] = {}  # none in a Compose project
-
-
-def find_project(start: Path) -> tuple[Path, Project] | None:
-    """Search `start` and its parents for manor.yaml; return its directory and content. Raises ConfigError."""
-    for directory in (start, *start.parents):
-        file = directory / FILE
-        if os.path.exists(file):  # unlike Path.exists, false in an unreadable directory
-            return directory, load(file.read_bytes(), str(file), Project, VERWALTER).value
-    return None
-
-
 def choose_cluster(name: str | None) -> Cluster:
     """Open the cluster named by `--cluster`, else by manor.yaml, else `default`.
 
     The name is that of a saved cluster, or [USER@]HOST of any node. On a node, the default is its own cluster.
     """
     if name is None:
-        manifest = find_project(Path.cwd())
-        name = manifest[1].cluster if manifest is not None else DEFAULT
+        manifest = find_manifest(Path.cwd())
+        name = manifest[1].default_cluster if manifest is not None else DEFAULT
         if name == DEFAULT and name not in kept() and OF_A_NODE.is_dir():
             name = THIS_MACHINE
     elif name not in kept() and "@" not in name and "." not in name and (named := _default_if_named(name)):
@@ -78,7 +56,7 @@ def _default_if_named(name: str) -> Cluster | None:
     return cluster if is_named else None
 
 
-def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole]:
+def wanted_roles(project: Manifest, names: list[str]) -> Mapping[str, ProjectRole]:
     """Select the named roles, or all. Raises ManorError for an unknown name."""
     unknown = [name for name in names if name not in project.roles]
     if unknown:
@@ -93,15 +71,48 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     files: Sequence[Path] = ()
     env_files: Sequence[Path] = ()
     profiles: Sequence[str] = ()
-    with_override: bool = False  # read compose.override.yaml too, as `manor up` does
+    # The override file is read too, as by `manor up`.
+    with_override: bool = False
+    # A target's project stands in for the Compose file's name.
+    target_name: str | None = None
+    targets: Sequence[Target] = ()
+    # This is set unless `--target` is given, which alone makes a target apply on this machine.
+    without_target: ProjectSelection | None = None
 
     @classmethod
-    def from_options(cls, options: argparse.Namespace) -> ProjectSelection:
-        return cls(
+    def from_options(cls, options: argparse.Namespace, chosen: ChosenTarget | None = None) -> ProjectSelection:
+        given = cls(
             chosen_name=options.project_name,
             files=options.compose_files,
             env_files=options.env_files,
             profiles=options.profiles,
+        )
+        if chosen is None or chosen.target.project is None:
+            return given
+        return replace(
+            given,
+            files=given.files or list(map(Path, chosen.target.files)),
+            env_files=given.env_files or list(map(Path, chosen.target.env_files)),
+            profiles=given.profiles or chosen.target.profiles,
+            target_name=chosen.target.project,
+            targets=chosen.targets,
+            without_target=None if options.target else given,
+        )
+
+    @property
+    def given_name(self) -> str | None:
+        """The project's name, if it does not depend on the Compose files."""
+        return self.chosen_name or self.target_name
+
+    def for_deployment(self, options: DeployOptions) -> DeployOptions:
+        """Return the options with this selection."""
+        return replace(
+            options,
+            project_name=self.given_name,
+            file=self.files,
+            env_file=self.env_files,
+            profile=self.profiles,
+            targets=self.targets,
         )
 
     def for_loader(self, *, local: bool = False, scheduled: bool = True) -> Selection:
@@ -112,7 +123,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             files=self.files,
             env_files=self.env_files,
             profiles=self.profiles,
-            name=self.chosen_name,
+            name=self.given_name,
             local=local,
             scheduled=scheduled,
         )
@@ -120,15 +131,15 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @cached_property
     def roles(self) -> list[str]:
         """The selected roles: one for a Compose project, those of manor.yaml, or none outside a project."""
-        if self.chosen_name is not None:
-            return [self.chosen_name]
+        if self.given_name is not None:
+            return [self.given_name]
         return self._native_roles or ([self.compose_name] if self.compose_name else [])
 
     @property
     def compose_name(self) -> str | None:
         """The selected project's name, unless it is a native one, whose sandbox may be named differently."""
-        if self.chosen_name is not None or self._native_roles:
-            return self.chosen_name
+        if self.given_name is not None or self._native_roles:
+            return self.given_name
         return self.compose.name if self.compose else os.environ.get("COMPOSE_PROJECT_NAME") or None
 
     @property
@@ -138,6 +149,8 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         from manor.deploy.compose.parser.model import Diagnostics
 
         name = self.compose_name
+        if self.targets:
+            return None if name == self.targets[0].project else name
         if name is None or self.files or os.environ.get("COMPOSE_PROJECT_NAME"):
             return name
         try:
@@ -178,11 +191,11 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         from manor.deploy.compose.parser.loader import NoComposeFile, Selection, load_project
         from manor.deploy.compose.parser.model import Diagnostics
 
-        if self._native_roles:
+        if self._native_roles or (self.targets and not all(map(os.path.exists, self.files))):
             return None
         diagnostics = Diagnostics()
         selection = Selection(
-            files=self.files, env_files=self.env_files, profiles=["*"], name=self.chosen_name, local=self.with_override
+            files=self.files, env_files=self.env_files, profiles=["*"], name=self.given_name, local=self.with_override
         )
         try:
             project = load_project(Path.cwd(), os.environ, selection, diagnostics)
@@ -192,14 +205,14 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             return None
         env_files = {path.resolve() for path in self.env_files or [project.directory / ".env"]}
         errors = [error for error in diagnostics.errors if Path(error.at.file).resolve() in env_files]
-        if errors:
+        if errors and self.target_name is None:
             raise ConfigError(errors)
         return project
 
     @cached_property
     def local(self) -> ProjectSelection:
         """The project as `manor up` reads it. Its override file may give it another name and other volumes."""
-        return replace(self, with_override=True)
+        return replace(self.without_target or self, with_override=True)
 
     def background_run(self) -> BackgroundRun | None:
         """Return what `manor up -d` has started for this project, also if it has ended since."""
@@ -216,7 +229,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def _native_roles(self) -> list[str]:
-        manifest = None if self.files else find_project(Path.cwd())
+        manifest = None if self.files else find_manifest(Path.cwd())
         return list(manifest[1].roles) if manifest else []
 
     def local_services(self) -> tuple[str, list[str]] | None:

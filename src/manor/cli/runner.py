@@ -28,6 +28,7 @@ from manor.http import agent_clock
 # Commands that need no cluster start faster without these imports.
 if TYPE_CHECKING:
     from manor.cli.project import ProjectSelection
+    from manor.cli.targets import ChosenTarget
     from manor.deploy.client.connection import Connection
     from manor.deploy.provision.clusters import Cluster
     from manor.http.client import Client
@@ -50,6 +51,15 @@ class Context:
         self.options = options
         self._parser = parser
         self._cleanup = cleanup
+        self._typed = argparse.Namespace(**vars(options))
+        self._target: ChosenTarget | None = None
+
+    def apply_target(self) -> None:
+        """Complete the options from the target of manor.yaml that they select."""
+        if self.options.target is not None or "--project-name" in self._parser._option_string_actions:
+            from manor.cli.targets import apply_target
+
+            self._target = apply_target(self.options)
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -89,10 +99,10 @@ class Context:
 
     @cached_property
     def project(self) -> ProjectSelection:
-        """The project chosen by `-p`, `-f`, `--env-file`, `COMPOSE_*` and the working directory."""
+        """The project chosen by its target, `-p`, `-f`, `--env-file`, `COMPOSE_*` and the working directory."""
         from manor.cli.project import ProjectSelection
 
-        return ProjectSelection.from_options(self.options)
+        return ProjectSelection.from_options(self.options, self._target)
 
     @cached_property
     def display(self) -> Display:
@@ -103,11 +113,11 @@ class Context:
         return self._cleanup.enter_context(contextlib.closing(display))
 
     def reword(self, text: str) -> str:
-        """Return a message whose suggested commands repeat the user's `--cluster` and `-f`."""
+        """Return a message whose suggested commands repeat the user's `--target`, `--cluster` and `-f`."""
         if self.options.cluster is not None and self.options.cluster == self._parser.get_default("cluster"):
             # `setup` and `login` have a cluster even if the user has not given the option.
             return text
-        return complete_commands(text, self.options, _common_options)
+        return complete_commands(text, self._typed, _common_options, self.options)
 
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print `document` with `--json`, and otherwise a table."""
@@ -196,7 +206,8 @@ class Command(Struct, frozen=True):
 
     def parser(self) -> Parser:
         parser = Parser(prog=f"manor {self.name}", description=self.description, epilog=self.epilog)
-        parser.set_defaults(json=False, cluster=None, project_name=None, compose_files=[], env_files=[], profiles=[])
+        parser.set_defaults(json=False, cluster=None, target=None)
+        parser.set_defaults(project_name=None, compose_files=[], env_files=[], profiles=[])
         self._add_options(parser, None)
         _add_habits(parser, self.name)
         if self.subcommands:
@@ -222,15 +233,20 @@ class Command(Struct, frozen=True):
         unset = argparse.SUPPRESS
         if self.json is not None:
             add("--json", action="store_true", default=unset, help=self.json)
-        if self.cluster and (parent is None or parent.cluster):
+        has_cluster = self.cluster and (parent is None or parent.cluster)
+        has_project = self.project or (parent is not None and parent.project)
+        if has_cluster or has_project:
+            add("--target", metavar="NAME", default=unset, help="a target of manor.yaml (default: its `default`)")
+        if has_cluster:
             text = "a saved cluster or USER@HOST (default: from manor.yaml, else `default`)"
             add("--cluster", metavar="NAME", default=unset, help=text)
-        if self.project or (parent is not None and parent.project):
+        if has_project:
             _add_project_options(parser, "" if parent is None else "later_")
 
 
 def _run(command: Callable[[Context], int | None], context: Context) -> int:
     """Return a command's exit status. A node without a leader cannot know that something does not exist."""
+    context.apply_target()
     try:
         return command(context) or 0
     except NotFound:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import re
 import shlex
 from collections.abc import Callable, Sequence
@@ -21,23 +22,40 @@ class CommonOptions(NamedTuple):
 
 
 def complete_commands(
-    text: str, options: argparse.Namespace, taken_by: Callable[[str, Sequence[str]], CommonOptions | None]
+    text: str,
+    options: argparse.Namespace,
+    taken_by: Callable[[str, Sequence[str]], CommonOptions | None],
+    completed: argparse.Namespace,
 ) -> str:
-    """Return a message whose quoted commands select the same cluster and Compose files as `options`."""
-    if options.cluster is None and not options.compose_files:
+    """Return a message whose quoted commands select the same target, cluster and Compose files as `options`.
+
+    `completed` are the options with the project and cluster of their target.
+    """
+    if completed.cluster is None and not options.compose_files and not options.target:
         return text
 
     def complete(match: re.Match[str]) -> str:
         name, rest = match.groups()
         words = rest.split()
         taken = None if "--help" in words else taken_by(name, words)
-        missing = _options_to_repeat(name, words, taken, options) if taken else []
+        if taken is None:
+            return match[0]
+        if options.target and _is_for_target(words, taken, completed.project_name):
+            missing = ["--target", options.target, *_options_to_repeat(name, words, taken, options)]
+        else:
+            missing = _options_to_repeat(name, words, taken, completed)
         added = "".join(f" {shlex.quote(word)}" for word in missing)
         # A message may end a command with an option whose value the user has to add.
         before, dashes, after = ("", "", rest) if name in _TAKE_A_PROGRAM else rest.partition(" --")
         return f"{name}{before}{added}{dashes}{after}"
 
     return _QUOTED_COMMAND.sub(complete, text)
+
+
+def _is_for_target(words: list[str], taken: CommonOptions, project: str | None) -> bool:
+    """Return whether a command can take the target. One for another project must not get its env files."""
+    named = {value for flag, value in itertools.pairwise(words) if flag == "-p"}
+    return (taken.project or taken.cluster) and named <= {project} and "--target" not in words
 
 
 def _options_to_repeat(name: str, words: list[str], taken: CommonOptions, options: argparse.Namespace) -> list[str]:

@@ -10,6 +10,7 @@ from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.deployment.assemble.compose_checks import check_env_files
 from manor.deploy.deployment.findings import Review
+from manor.deploy.deployment.manifest import Target
 from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.release import DeployFailed
 
@@ -22,13 +23,13 @@ def checkout(tmp_path, monkeypatch):
     Path("staging.env").write_text("KEY=sandbox\nSECRETS_FILE=staging.env")
 
 
-def review(keys, name="staging", given=("staging.env",), deployed=()):
+def review(keys, name="staging", given=("staging.env",), deployed=(), targets=()):
     """Return what a deployment prints, and whether it stops."""
     secrets = "secrets: {key: {file: key.txt}}" if "secrets" in keys else ""
     Path("compose.yaml").write_text(f"name: shop\nservices: {{web: {{image: x, {keys}}}}}\n{secrets}")
     files = list(map(Path, given))
     project = load_project(Path.cwd(), os.environ, Selection(name=name, env_files=files), Diagnostics())
-    options = DeployOptions(project_name=name, env_file=files)
+    options = DeployOptions(project_name=name, env_file=files, targets=targets)
     lines = []
     review = Review(lines.append)
     review.report(check_env_files(project, options, deployed))
@@ -50,6 +51,7 @@ def review(keys, name="staging", given=("staging.env",), deployed=()):
         ("env_file: web.env", {}, "web.env", False),
         ("hostname: '${UNSET:?}'", {"given": [], "deployed": ["shop"]}, ".env", True),
         ("", {"given": []}, ".env", False),
+        ("env_file: web.env", {"deployed": ["live"], "targets": [Target(project="live")]}, "web.env", True),
     ],
 )
 def test_shared_secrets_are_named(keys, how, shared, stops):
@@ -81,3 +83,8 @@ def test_the_path_that_the_warning_prints_ends_the_sharing():
     (_, warning), _ = review("env_file: web.env", deployed=["shop"])
     path = re.search("write them like `(.*?)`", warning)[1]
     assert review(f"env_file: '{path}'", deployed=["shop"]) == (["staging: variables are read from staging.env"], False)
+
+
+def test_the_default_target_shares_nothing_with_itself():
+    lines, has_stopped = review("env_file: web.env", targets=[Target(project="staging", env_files=("staging.env",))])
+    assert (len(lines), has_stopped) == (1, False)

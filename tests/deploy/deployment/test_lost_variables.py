@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from manor.config.findings import Finding, Severity
 from manor.deploy.compose import encryption
 from manor.deploy.deployment.assemble.compilation import (
     load_compose,
@@ -20,6 +21,7 @@ from manor.deploy.deployment.assemble.provenance import record_origin
 from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.queries import fetch_role
+from manor.deploy.deployment.release import DeployFailed
 from manor.host.lithos_files.default_sandbox import DefaultSandbox
 from tests.deploy.compose.unbuilt_release import release_with
 from tests.deploy.deployment.test_safeguard import Cluster
@@ -37,7 +39,7 @@ def prepare(tmp_path_factory, monkeypatch):
     for name in ("DB", "DIR", "KEY", "URL", "COMPOSE_FILE", "COMPOSE_PROFILES"):
         monkeypatch.delenv(name, raising=False)
 
-    def prepare(keys, files, running=None, *, top="", is_down=False):
+    def prepare(keys, files, running=None, *, top="", is_down=False, review=None):
         """`files` may have `shell`, with assignments, and `--env-file` and `-f`, with paths."""
         directory = tmp_path_factory.mktemp("checkout")
         monkeypatch.chdir(directory)
@@ -63,7 +65,7 @@ def prepare(tmp_path_factory, monkeypatch):
                 patch.setenv(name, value)
             source = load_compose(DeployOptions(env_file=given, file=named))
         version = None if is_down else "v1"
-        compiled = prepare_build(cluster, source, fetch_role(cluster, "shop"), version, Review(cluster.say))
+        compiled = prepare_build(cluster, source, fetch_role(cluster, "shop"), version, review or Review(cluster.say))
         release = with_lost_variables(release_with(compiled.native.spec.document), compiled.project, compiled.facts)
         return record_origin(release, ComposeProject(source).provenance(cluster, compiled))
 
@@ -128,6 +130,8 @@ def test_builds_and_extended_services_need_their_variables_too(prepare, top):
         (DEFAULTED, {".env": LIVE}, {".env": ""}),
         ("env_file: a.env", {"a.env": "DB="}, {"a.env": "DB="}),
         (DEFAULTED, {".env": LIVE}, {"shell": LIVE}),
+        (DEFAULTED, {"shell": LIVE, ".env": "DB=dev"}, {".env": LIVE}),
+        ("environment: [DB]", {"shell": LIVE, ".env": "DB=dev"}, {".env": LIVE}),
         (DEFAULTED, {"shell": LIVE}, {".env": LIVE}),
         (DEFAULTED, {".env": "DB=/srv/dev.db"}, {}),
         (DEFAULTED, {".env": "UNUSED=1"}, {}),
@@ -219,6 +223,23 @@ def test_a_compose_file_that_is_left_out_is_a_hazard_until_its_remedy_is_followe
 )
 def test_a_compose_file_that_is_renamed_or_temporary_is_no_hazard(prepare, before, after):
     assert not prepare(OPEN, after, prepare(OPEN, before)).hazards
+
+
+@pytest.mark.parametrize("severity", [Severity.ERROR, Severity.HAZARD])
+@pytest.mark.parametrize("yes", [False, True])
+def test_a_forgotten_file_is_reported_in_place_of_what_may_follow_from_it(prepare, severity, yes):
+    said = []
+    review = Review.of(DeployOptions(yes=yes), said.append, is_deployment=True)
+    prepare("", {"prod.yaml": CLOSED}, prepare("", MERGED), review=review)
+    review.confirm_before_build()
+    assert not any("prod.yaml" in line for line in said)
+    try:
+        review.report([Finding(severity, "set the development password")])
+        review.confirm()
+    except DeployFailed as error:
+        said.append(str(error))
+    assert "deploy with `-f compose.yaml -f prod.yaml`" in "".join(said)
+    assert ("development password" in "".join(said)) is yes
 
 
 def test_settings_that_move_to_a_second_file_are_recorded_although_nothing_changes(prepare):

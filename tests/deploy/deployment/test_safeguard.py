@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from functools import partial
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from manor.deploy.compose.compiler import compile_release
 from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.service import Target
+from manor.deploy.deployment import manifest
 from manor.deploy.deployment.assemble.checkout import read_checkout, without_credentials
 from manor.deploy.deployment.assemble.compilation import (
     Compilation,
@@ -70,13 +72,14 @@ class Cluster:
     def say(self, text):
         self.said.append(text)
 
-    def check(self, directory, *, volume="data", name="shop", is_named=False, env_files=(), **reaction):
+    def check(self, directory, *, volume="data", name="shop", is_named=False, env_files=(), targets=(), **reaction):
         text = f"services: {{db: {{image: db, volumes: ['{volume}:/data']}}}}\nvolumes: {{data: }}"
         (directory / "compose.yaml").write_text(text)
         project = load_project(directory, {}, Selection(name=name), Diagnostics())
         self.said = []
         native = compile_release(project, Target(), Diagnostics())
-        options = DeployOptions(project_name=name if is_named else None, env_file=env_files)
+        targets = [manifest.Target(project=one) for one in targets]
+        options = DeployOptions(project_name=name if is_named else None, env_file=env_files, targets=targets)
         compiled = Compilation(options, project, Diagnostics(), directory, None, native)
         self.provenance = ComposeProject(compiled).provenance(self, compiled)
         review = Review(self.say, DeployOptions(**reaction or {"yes": True}))
@@ -225,6 +228,12 @@ def test_a_renamed_project(acme, tmp_path):
     assert "already runs as `shop`" in cluster.check(acme, name="store")
     assert cluster.check(acme, name="staging", is_named=True) == ""
     assert cluster.check(repository(tmp_path / "blog", None), name="blog") == ""
+
+
+def test_a_renamed_target(acme):
+    check = partial(Cluster(acme).check, acme, name="store", is_named=True)
+    assert "write `project: shop` in its target" in check(targets=["store"])
+    assert check(targets=["store", "shop"]) == check(targets=["other", "store"]) == ""
 
 
 def test_a_project_that_is_renamed_together_with_its_volume(acme):

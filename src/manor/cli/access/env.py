@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.cli.confirmation import confirm
+from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError, NotFound, visible
 from manor.data.backup.history import format_time
@@ -181,7 +182,7 @@ def _push(context: Context) -> None:
     sources = {}
     for path, usage in local.items():
         name = checkout.name_of(path)
-        source = given if given and name in context.options.names else _local_path(context, checkout, name)
+        source = given if given and name in context.options.names else _local_path(context.project, checkout, name)
         if source != path or (path.exists() and (checkout.is_private(path) or name in env.files)):
             sources[name] = source, usage
         elif path.exists() and not checkout.contains(path):
@@ -201,7 +202,7 @@ def _push(context: Context) -> None:
 def _check_shared_secrets(context: Context, pushed: Mapping[Path, str]) -> None:
     """Object to another environment's files, as a deployment from disk does."""
     selection = context.project
-    options = DeployOptions(project_name=selection.chosen_name, file=selection.files, env_file=selection.env_files)
+    options = selection.for_deployment(DeployOptions())
     deployed = [name for name, role in fetch_roles(context.connection).items() if role.destination]
     if selection.compose and (shared := find_shared_secrets(selection.compose, options, deployed, pushed)):
         if shared.is_hazard:
@@ -210,7 +211,8 @@ def _check_shared_secrets(context: Context, pushed: Mapping[Path, str]) -> None:
 
 
 def _pull(context: Context) -> None:
-    readable = [file if file.exists() else Path(os.devnull) for file in context.project.env_files]
+    selected = context.project
+    readable = [file if file.exists() else Path(os.devnull) for file in selected.env_files]
     context.project = replace(context.project, env_files=readable)  # a file that is yet to be written counts as empty
     checkout = _checkout(context)
     env = _fetch(context)
@@ -222,7 +224,7 @@ def _pull(context: Context) -> None:
     if not names:
         project = context.project.name
         raise NotFound(f"the cluster has none of the files of {project}; see `manor env list -p {project}`")
-    paths = {name: _local_path(context, checkout, name) for name in names}
+    paths = {name: _local_path(selected, checkout, name) for name in names}
     differences = {name: describe_difference(paths[name], env.files[name]) for name in names}
     written = [name for name in names if differences[name] is not None]
     for name in written:
@@ -323,8 +325,8 @@ def _checkout(context: Context) -> Checkout:
     return Checkout(project.directory)
 
 
-def _local_path(context: Context, checkout: Checkout, name: str) -> Path:
-    stand_ins = context.options.env_files
+def _local_path(selection: ProjectSelection, checkout: Checkout, name: str) -> Path:
+    stand_ins = selection.env_files
     return Path(os.path.abspath(stand_ins[0] if stand_ins and name == DOTENV else checkout.directory / name))
 
 

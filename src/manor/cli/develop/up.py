@@ -42,7 +42,7 @@ def _run(context: Context) -> int:
 def _up(context: Context) -> int:
     options = context.options
     diagnostics = Diagnostics()
-    project = load_project(Path.cwd(), os.environ, context.project.for_loader(local=True), diagnostics)
+    project = load_project(Path.cwd(), os.environ, context.project.local.for_loader(local=True), diagnostics)
     diagnostics.raise_errors()
     if options.remove_volumes:
         remove_volumes(project)

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 from msgspec import structs
 
 from manor.cli.habits import PULL_POLICIES
-from manor.cli.project import NoProject, choose_cluster, find_project, wanted_roles
+from manor.cli.project import choose_cluster, wanted_roles
 from manor.cli.projects.changes import add_allow_empty, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
+from manor.cli.targets import NoProject, find_manifest
 from manor.config.errors import ManorError
 from manor.deploy.client.connection import Connection
 from manor.deploy.deployment.manifest import FILE
@@ -66,19 +67,14 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> int:
     arguments = context.options
-    options = structs.replace(
-        DeployOptions.of(arguments),
-        file=arguments.compose_files,
-        env_file=arguments.env_files,
-        profile=arguments.profiles,
-    )
+    options = context.project.for_deployment(DeployOptions.of(arguments))
     return deploy(options, context.display if arguments.verbose or arguments.json else QuietDisplay(context.display))
 
 
 def deploy(options: DeployOptions, display: Display) -> int:
     """Load the project of the working directory, and deploy it, show it or roll it back."""
-    manifest = find_project(Path.cwd())
-    cluster_name = options.cluster or (manifest[1].cluster if manifest else None)
+    manifest = find_manifest(Path.cwd())
+    cluster_name = options.cluster or (manifest[1].default_cluster if manifest else None)
     connect = partial(_connect, cluster_name, display)
     await_session = connect if options.show else call_in_background(connect)
     if manifest is None or not manifest[1].roles or options.file:
@@ -126,6 +122,7 @@ def run_compose(
     """Run the command on a Compose project, and return the new versions by role."""
     from manor.deploy.deployment.assemble.compilation import compile_source, recall_facts, show_source
     from manor.deploy.deployment.findings import Review
+    from manor.deploy.deployment.queries import fetch_role
 
     source = project.source
     if source.options.show:
@@ -138,7 +135,13 @@ def run_compose(
         if not source.project.wants_stored_env:  # or it lacks its variables
             compile_source(source, recall_facts(source), Review(display.say))  # errors in the file come first
         raise
-    return _change(session, project, source.options)
+    is_first_with_files = source.options.file and not fetch_role(session.connection, source.name).destination
+    versions = _change(session, project, source.options)
+    if versions and is_first_with_files and find_manifest(Path.cwd()) is None:
+        from manor.cli.projects.target_offer import offer_target
+
+        offer_target(source.name, source.options, display.say)
+    return versions
 
 
 def _connect(cluster_name: str | None, display: Display) -> Session:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import sys
 
+from msgspec.structs import replace
+
 from manor.cli.runner import Context
 from manor.config.errors import ManorError
 from manor.data.volume_operations.project_data import ProjectData
@@ -47,14 +49,8 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     if not context.options.no_deps:
         start_stopped(context.agent, local.name, stopped, context.note)  # the release's jobs may wait for them
 
-    options = DeployOptions(
-        file=context.project.files,
-        env_file=context.project.env_files,
-        project_name=context.project.chosen_name,
-        profile=sorted(profiles),
-        no_follow=True,
-        remove_orphans=True,
-    )
+    options = context.project.for_deployment(DeployOptions(no_follow=True, remove_orphans=True))
+    options = replace(options, profile=sorted(profiles))
 
     with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
         session = Session(Connection(context.agent), QuietDisplay(LinesDisplay(reword=context.reword)), context.cluster)

@@ -27,6 +27,8 @@ class Review(Struct):
     options: ChangeOptions | None = None
     is_deployment: bool = True
     unconfirmed: list[Finding] = []
+    # Other findings may follow from this hazard, such as a forgotten file. Their remedies would then do harm.
+    cause: Finding | None = None
 
     @classmethod
     def of(cls, options: ChangeOptions, say: Callable[[str], None], *, is_deployment: bool = False) -> Self:
@@ -45,13 +47,15 @@ class Review(Struct):
                 case Severity.HAZARD:
                     self.unconfirmed.append(finding)
                 case Severity.ERROR | Severity.CRITICAL:
+                    self._refuse_for_cause([*self.unconfirmed, finding])
                     # A hazard may be the error's cause.
                     self.show_hazards()
                     raise DeployFailed(str(finding)) from None
 
     def show_hazards(self) -> int:
         """Print the hazards that were kept, and return their number. Call it only if nothing is going to change."""
-        hazards, self.unconfirmed = self.unconfirmed, []
+        hazards = list(dict.fromkeys(filter(None, [self.cause, *self.unconfirmed])))
+        self.cause, self.unconfirmed = None, []
         for hazard in hazards:
             self.say(line_of(hazard))
         return len(hazards)
@@ -63,8 +67,12 @@ class Review(Struct):
 
     def confirm(self, *, may_ask: bool = True) -> None:
         """Print the hazards that were kept, and refuse them unless the user accepts them."""
+        if not self.unconfirmed:
+            return
+        if not self.asks:
+            self._refuse_for_cause(self.unconfirmed)
         count = self.show_hazards()
-        if not count or (self.options is not None and self.options.yes):
+        if self.options is not None and self.options.yes:
             return
         hazards, them = ("hazard", "it") if count == 1 else (f"{count} hazards", "them")
         if self.options is None:
@@ -79,3 +87,11 @@ class Review(Struct):
             if is_confirmed(self.say, question=f"{'Deploy' if self.is_deployment else 'Continue'} anyway?"):
                 return
         raise DeployFailed(refusal)
+
+    def _refuse_for_cause(self, findings: Iterable[Finding]) -> None:
+        """Report only the suspected cause of these findings, unless the user has accepted it."""
+        if self.cause is None or self.options is None or self.options.yes or set(findings) <= {self.cause}:
+            return
+        self.say(line_of(self.cause))
+        remedy = "if it is intended, `manor deploy --dry-run --yes` shows them"
+        raise DeployFailed(f"nothing was deployed; settle the hazard above, which may cause other findings; {remedy}")

@@ -8,6 +8,8 @@ from typing import Self
 
 from msgspec import Struct
 
+from manor.deploy.deployment.manifest import Target
+
 
 class ChangeOptions(Struct, frozen=True, kw_only=True):
     """How a plan is shown, executed and verified."""
@@ -39,6 +41,8 @@ class DeployOptions(ChangeOptions, frozen=True, kw_only=True):
     file: Sequence[Path] = ()
     env_file: Sequence[Path] = ()
     profile: Sequence[str] = ()
+    # The targets of manor.yaml have the default first, and paths from the working directory.
+    targets: Sequence[Target] = ()
     roles: Sequence[str] = ()
     builder: str | None = None
     no_build: bool = False

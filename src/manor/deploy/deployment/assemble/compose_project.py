@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manor.config.errors import visible
 from manor.config.findings import Finding, Severity
 from manor.deploy.client.connection import Connection
 from manor.deploy.compose.build_access import build_credentials
@@ -101,6 +102,7 @@ class ComposeProject(Struct, frozen=True):
         project = compiled.project
         options = compiled.options
         env_files = options.env_file or ()
+        targets = [target.project for target in options.targets]
         found = fetch_provenance(connection, project.directory, self.names, env_files, compiled.await_checkout())
         first, *merged = compose_files(project)
         origin = replace(found.origin, compose_file=first, merged_files=merged, variables=record_sources(project))
@@ -109,7 +111,8 @@ class ComposeProject(Struct, frozen=True):
             origin=replace(origin, env_revision=compiled.env_revision),
             root=compiled.root,
             volumes=compiled.native.volumes,
-            is_named=bool(options.project_name),
+            is_named=options.project_name not in (None, *targets[:1]),
+            targets=targets,
         )
 
     def build(
@@ -151,6 +154,8 @@ def prepare_build(
         compile_source(source, recall_facts(source), review)
         raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
     facts = fetch_facts(connection, source, present, version)
+    if lost := find_lost_files(facts.last.origin, source.project):
+        review.cause = Finding(Severity.HAZARD, visible(lost[0]), source.name)
     if restriction := describe_restriction(facts.node_architectures, facts.stored.restricted_to):
         review.report([Finding(Severity.NOTICE, restriction, source.name)])
 
@@ -295,7 +300,7 @@ def _build_pinned(compiled: Compilation, builder: _Builder, review: Review) -> B
 def with_lost_variables(release: BuiltRelease, project: Project, facts: ClusterFacts) -> BuiltRelease:
     """Note the variables and Compose files that only the last release had: hazards, if the release changes."""
     origin = facts.last.origin
-    lost = [] if origin is None else find_lost_files(origin, project)
+    lost = find_lost_files(origin, project)
     if origin is None or origin.variables is None:
         guessed = guess_lost_variables(project, facts.last.encrypted or {}, facts.stored.encryptor)
         return replace(release, hazards=(*lost, *guessed))

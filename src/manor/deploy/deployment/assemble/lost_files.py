@@ -18,13 +18,13 @@ def compose_files(project: Project) -> list[str]:
     return list(map(visible, [Path(project.file).name, *merged]))
 
 
-def find_lost_files(last: Origin, project: Project) -> list[str]:
+def find_lost_files(last: Origin | None, project: Project) -> list[str]:
     """Return a hazard if a file of the last release is left out, or the files override each other in another order.
 
     A file is not left out if another one takes its place, and it is gone from the project or has never been in it:
     it was renamed, or is a pipeline's temporary file.
     """
-    if last.compose_file is None:
+    if last is None or last.compose_file is None:
         return []
     before = [last.compose_file, *last.merged_files]
     now = compose_files(project)

@@ -10,11 +10,11 @@ from __future__ import annotations
 import os
 import shlex
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.config.errors import name_first, visible
+from manor.config.errors import Position, name_first, visible
 from manor.deploy.compose.encryption import Encryptor
 from manor.deploy.compose.parser.interpolation import PASSWORD_NAME
 from manor.deploy.compose.parser.model import Located, Project, from_disk
@@ -58,12 +58,13 @@ def find_lost_variables(
     `running` has the fingerprints of its encrypted values.
     """
     lost: dict[str, set[str]] = defaultdict(set)
+    changed = _changed_entries(project, running, encryptor)
     for source in recorded:
         if source.is_service_file:
             had_value = {name for name in source.names if encryptor.fingerprint(name, b"\n") not in running}
             lost[source.file].update(_lost_from_service_file(source, project), had_value & _emptied(source, project))
         else:
-            lost[source.file].update(_lost_references(source, project))
+            lost[source.file].update(_lost_references(source, project, changed))
     return [_describe_loss(file, names, project) for file, names in sorted(lost.items()) if names]
 
 
@@ -90,17 +91,10 @@ def guess_lost_variables(project: Project, running: Collection[str], encryptor: 
         return []
     usage = project.usage
     unset = [] if usage.files else [reference for reference in usage.references if not reference.has_value]
-    entries = [
-        entry for service in project.data["services"].values() for entry in service.get("environment", {}).items()
-    ]
-    changed = {
-        value.at
-        for name, value in entries
-        if isinstance(value, Located) and encryptor.fingerprint(name, os.fsencode(f"{value}\n")) not in running
-    }
-    lacking = {reference.name for reference in unset if reference.at in changed}
+    changed = _changed_entries(project, running, encryptor)
+    lacking = {reference.name for reference in unset if changed.get(reference.at)}
     if len(encryptor.used) < len(running):
-        passed_through = {name for name, value in entries if value is None}
+        passed_through = {name for name, value in _environment(project) if value is None}
         lacking.update(reference.name for reference in unset if reference.name in passed_through)
         lacking.update(_relative(project, file) for service in usage.services for file in service.missing)
     if not lacking:
@@ -109,12 +103,29 @@ def guess_lost_variables(project: Project, running: Collection[str], encryptor: 
     return [f"{problem}; if those came from an env file or the shell, provide them again"]
 
 
-def _lost_references(source: VariableSource, project: Project) -> Iterator[str]:
+def _environment(project: Project) -> list[tuple[str, object]]:
+    return [entry for service in project.data["services"].values() for entry in service.get("environment", {}).items()]
+
+
+def _changed_entries(project: Project, running: Collection[str], encryptor: Encryptor) -> dict[Position, bool]:
+    """Return for the place of each value in an `environment` whether the running release has another value."""
+    changed: dict[Position, bool] = defaultdict(bool)
+    for name, value in _environment(project):
+        # A variable that is passed through is referred to by its name.
+        if value is not None and isinstance(written := value if isinstance(value, Located) else name, Located):
+            changed[written.at] |= encryptor.fingerprint(name, os.fsencode(f"{value}\n")) not in running
+    return changed
+
+
+def _lost_references(source: VariableSource, project: Project, changed: Mapping[Position, bool]) -> Iterator[str]:
     is_read = source.file in (_relative(project, file) for file in project.usage.files)
     names = set(source.names)
     references = [reference for reference in project.usage.references if reference.name in names]
     with_value = {(reference.name, reference.sources) for reference in references if reference.has_value}
     for reference in references:
+        # A value that stays the same is not lost, wherever it comes from now.
+        if not changed.get(reference.at, True):
+            continue
         has_value = (reference.name, reference.sources) in with_value
         falls_back = not has_value or _is_overridden(source, reference.sources, project)
         # CI systems, too, pass an empty value for a secret that they lack.

@@ -34,6 +34,8 @@ class Provenance(Struct, frozen=True, kw_only=True):
     volumes: Collection[str] = ()
     # Whether the command line names the project, as for a second environment.
     is_named: bool = False
+    # These are the projects of the targets in manor.yaml.
+    targets: Collection[str | None] = ()
     # The directory that also holds the build contexts, if they may be outside of `directory`.
     root: Path | None = None
     # The uncommitted files, relative to the repository.
@@ -139,9 +141,10 @@ def _describe_rename(connection: Connection, provenance: Provenance, name: str) 
     if not provenance.volumes or fetch_role(connection, name).destination:
         return None
     pins = fetch_schedule(connection).pins
+    setting = "`project: {}` in its target" if provenance.targets else "`name: {}` in the Compose file"
     for other, role in fetch_roles(connection).items():
         left_behind = _volumes_of(other, role, pins)
-        if other == name or not left_behind:
+        if other == name or other in provenance.targets or not left_behind:
             continue
         theirs = _last_origin(connection, other)
         if theirs is None or not _has_same_source(provenance, other, theirs):
@@ -150,10 +153,10 @@ def _describe_rename(connection: Connection, provenance: Provenance, name: str) 
         if not is_same_file and set(provenance.volumes).isdisjoint(left_behind):
             continue
         if role.destination:
-            return source_hazards.project_renamed(name, other, left_behind)
+            return source_hazards.project_renamed(name, other, left_behind, setting.format(other))
         ours = _last_origin(connection, name)
         if ours is None or ours.deployed_at < theirs.deployed_at:
-            return source_hazards.removed_project_renamed(name, other, left_behind)
+            return source_hazards.removed_project_renamed(name, other, left_behind, setting.format(other))
     return None
 
 

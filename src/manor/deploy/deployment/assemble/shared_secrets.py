@@ -13,6 +13,7 @@ from manor.config.errors import ManorError, visible
 from manor.deploy.compose.parser.loader import Selection, find_files, load_project
 from manor.deploy.compose.parser.model import Diagnostics, Project
 from manor.deploy.compose.parser.resolve import shown_path
+from manor.deploy.deployment.manifest import Target
 from manor.deploy.deployment.options import DeployOptions
 
 
@@ -29,6 +30,8 @@ def find_shared_secrets(
     For `manor env push`, only the `pushed` files count. It maps them to their stored names.
     """
     if not (options.project_name or options.env_file or options.file or os.environ.get("COMPOSE_PROJECT_NAME")):
+        return None
+    if options.targets and _selects(options, options.targets[0]):
         return None
     dotenv = project.directory / ".env"
     named = {Path(os.path.abspath(file)) for file in options.env_file or ()}
@@ -66,6 +69,10 @@ def find_shared_secrets(
     )
 
 
+def _selects(options: DeployOptions, target: Target) -> bool:
+    return (options.project_name, tuple(map(os.path.relpath, options.env_file))) == (target.project, target.env_files)
+
+
 def _secret_files(project: Project) -> set[Path]:
     """Return the env files and secrets' files that exist. The project need not be valid."""
     secrets = (project.data.get("secrets") or {}).values()
@@ -81,6 +88,9 @@ def _load_default(project: Project, options: DeployOptions) -> Project | None:
     if any(os.path.exists(file) and not os.path.isfile(file) for file in inputs):  # a pipe can be read only once
         return None
     selection = Selection(files=[Path.cwd() / file for file in files], profiles=["*"])
+    for target in options.targets[:1]:
+        files, env_files = ([Path.cwd() / path for path in paths] for paths in (target.files, target.env_files))
+        selection = Selection(files=files, env_files=env_files, profiles=["*"], name=target.project)
     try:
         return load_project(project.directory, {"HOME": os.path.expanduser("~")}, selection, Diagnostics())
     except ManorError:

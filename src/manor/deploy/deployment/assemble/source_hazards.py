@@ -77,18 +77,18 @@ def _lasting_names(files: Iterable[str]) -> list[str | None]:
     return [None if re.search(_TEMPORARY, file) else file for file in files]
 
 
-def project_renamed(name: str, other: str, shared: Collection[str]) -> str:
+def project_renamed(name: str, other: str, shared: Collection[str], setting: str) -> str:
     return (
         f"this project already runs as `{other}`. As `{name}` it would run a second time, "
         f"without the data that `{other}` has in {name_volumes(shared)}. "
-        f"To update that one, write `name: {other}` in the Compose file"
+        f"To update that one, write {setting}"
     )
 
 
-def removed_project_renamed(name: str, other: str, shared: Collection[str]) -> str:
+def removed_project_renamed(name: str, other: str, shared: Collection[str], setting: str) -> str:
     return (
         f"this project last ran as `{other}`, which has its current data in {name_volumes(shared)}. "
-        f"As `{name}` it would start without that data. To keep it, write `name: {other}` in the Compose file"
+        f"As `{name}` it would start without that data. To keep it, write {setting}"
     )
 
 
