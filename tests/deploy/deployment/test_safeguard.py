@@ -10,7 +10,9 @@ from functools import partial
 import msgspec
 import pytest
 
+from manor.config.errors import ManorError
 from manor.deploy.compose.compiler import compile_release
+from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.service import Target
@@ -228,6 +230,15 @@ def test_a_renamed_project(acme, tmp_path):
     assert "already runs as `shop`" in cluster.check(acme, name="store")
     assert cluster.check(acme, name="staging", is_named=True) == ""
     assert cluster.check(repository(tmp_path / "blog", None), name="blog") == ""
+
+
+def test_a_checkout_that_git_refuses_is_not_taken_for_no_repository(acme, monkeypatch):
+    monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    for query in (read_checkout, tracked_files):
+        with pytest.raises(ManorError, match=r"cannot read the git checkout in .*dubious ownership"):
+            query(acme)
 
 
 def test_a_renamed_target(acme):

@@ -7,7 +7,6 @@ import glob
 import os
 import shlex
 import stat
-import subprocess
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
@@ -19,13 +18,13 @@ from manor.config.errors import ManorError, name_first, visible
 from manor.config.files import read_input
 from manor.config.findings import Finding, Severity
 from manor.deploy.compose.env_entries import ENV_KINDS, join_file, read_values, refers_to_itself, split_file
+from manor.deploy.compose.git_files import find_work_tree, query_git
 from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics, FileUsage, NotStored, PrivateFile, Project
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.model.stored_env import PROJECT_BYTES_MAX, EnvEntry, FileKind, ProjectEnv, describe_edit, edit_towards
 
 DOTENV: Final = ".env"
-_GIT_WITHIN_S: Final = 30.0
 _NAMES_SHOWN_MAX: Final = 5
 
 
@@ -34,7 +33,7 @@ class Checkout:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._top = _find_work_tree(directory) or directory
+        self._top = find_work_tree(directory) or directory
 
     def name_of(self, path: Path) -> str:
         return os.path.relpath(path, self.directory)
@@ -53,43 +52,25 @@ class Checkout:
     def _tracked(self) -> set[str]:
         if not (self._top / ".git").exists():
             return set()
-        return set(_query_git(self._top, "ls-files", "-z").split("\0"))
+        return set(query_git(self._top, "ls-files", "-z").split("\0"))
 
 
 def require_ignored(path: Path) -> None:
     """Raise ManorError if git tracks a file that is to get secrets, or if `git add` would pick it up."""
     real = path.parent.resolve() / path.name
-    top = _find_work_tree(real.parent)
+    top = find_work_tree(real.parent)
     if top is None:
         return
     relative = os.path.relpath(real, top)
     # git calls no tracked file ignored, whatever the patterns are.
-    if _query_git(top, "check-ignore", "--", f"./{relative}"):
+    if query_git(top, "check-ignore", "--", f"./{relative}"):
         return
     remedy = f"add `/{glob.escape(relative)}` to {shown_path(top / '.gitignore')}"
     problem = f"git does not ignore {shown_path(path)}"
-    if _query_git(top, "--literal-pathspecs", "ls-files", "--", relative):
+    if query_git(top, "--literal-pathspecs", "ls-files", "--", relative):
         problem = f"git tracks {shown_path(path)}"
         remedy = f"run `git rm --cached {shlex.quote(shown_path(path))}` and {remedy}"
     raise ManorError(f"nothing was written: {problem}, so its secrets could be committed; {remedy}")
-
-
-def _find_work_tree(directory: Path) -> Path | None:
-    return next((top for top in (directory, *directory.parents) if (top / ".git").exists()), None)
-
-
-def _query_git(top: Path, *arguments: str) -> str:
-    """Return the output of a git command, for which status 1 means no match. Raises ManorError."""
-    command = ["git", "-C", str(top), *arguments]
-    problem = f"cannot tell which files git tracks in {top}"
-    try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_WITHIN_S)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise ManorError(f"{problem}: {error}; install git, or check that it works there") from None
-    if done.returncode not in (0, 1):
-        cause = os.fsdecode(done.stderr).partition("\n")[0].removeprefix("fatal: ")
-        raise ManorError(f"{problem}: {cause}; see `git status`")
-    return os.fsdecode(done.stdout)
 
 
 class StoredFiles:

@@ -1,25 +1,26 @@
 """Read the commit and repository of the checkout that is being deployed.
 
-Without git or a repository, nothing is known.
+Without git or a repository, nothing is known. Functions raise ManorError if git refuses the checkout.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import pwd
 import re
 import socket
-import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
+from manor.config.errors import ManorError
 from manor.deploy.compose.desktop_files import without_desktop_files
+from manor.deploy.compose.git_files import query_checkout, query_git
 from manor.http.agent_clock import cluster_time
 from manor.model.origin import ANCESTORS_MAX, SHORT_ID_CHARACTERS, Origin
 
-GIT_WITHIN_S: Final = 30.0
 TEXT_CHARACTERS_MAX: Final = 200
 
 _COMMIT: Final = re.compile("[0-9a-f]{40,64}")
@@ -36,8 +37,12 @@ class Checkout(NamedTuple):
 def read_checkout(directory: Path) -> Checkout:
     """Describe a deployment of the project in `directory`, by this user, now."""
     now = int(1000 * cluster_time())
-    deployer = _git(directory, "config", "user.email") or _login()
-    log = _git(directory, "log", f"-{1 + ANCESTORS_MAX}", "--no-show-signature", "--format=%H %ct %s")
+    deployer = _login()
+    with contextlib.suppress(ManorError):
+        deployer = query_git(directory, "config", "user.email").strip() or deployer
+    # A repository without commits has no HEAD.
+    commits = (f"-{1 + ANCESTORS_MAX}", "--ignore-missing", "HEAD", "--")
+    log = _git(directory, "log", "--no-show-signature", "--format=%H %ct %s", *commits)
     head, *ancestors = log.split("\n")
     if not head:
         return Checkout(Origin(deployer=_plain(deployer), deployed_at=now))
@@ -58,7 +63,7 @@ def read_checkout(directory: Path) -> Checkout:
         committed_at=int(committed_at) * 1000,
         ancestors=[ancestor[:SHORT_ID_CHARACTERS] for ancestor in ancestors],
         dirty=bool(changes),
-        root_commit=None if is_shallow else _git(directory, "rev-list", "--first-parent", "--max-parents=0", "HEAD"),
+        root_commit=None if is_shallow else _git(directory, "rev-list", "--first-parent", "--max-parents=0", commit),
     )
     return Checkout(origin, changes)
 
@@ -82,8 +87,10 @@ def commits_apart(directory: Path, commit: str | None) -> tuple[int, int] | None
     """Return how many commits only HEAD has, and how many only `commit` has. None if this clone lacks `commit`."""
     if commit is None or not _COMMIT.fullmatch(commit):
         return None
-    counts = _git(directory, "rev-list", "--left-right", "--count", f"HEAD...{commit}").split()
-    return (int(counts[0]), int(counts[1])) if counts else None
+    if not all(_git(directory, "rev-parse", "--quiet", "--verify", f"{one}^{{commit}}") for one in (commit, "HEAD")):
+        return None
+    only_ours, only_theirs = _git(directory, "rev-list", "--left-right", "--count", f"HEAD...{commit}").split()
+    return int(only_ours), int(only_theirs)
 
 
 def without_credentials(url: str) -> str:
@@ -95,18 +102,7 @@ def without_credentials(url: str) -> str:
 
 
 def _git(directory: Path, *arguments: str) -> str:
-    """Return the output of a git command; empty if it fails."""
-    try:
-        result = subprocess.run(
-            ["git", "--no-optional-locks", "-C", directory, *arguments],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=GIT_WITHIN_S,
-            env=os.environ | {"GIT_NO_LAZY_FETCH": "1", "GIT_TERMINAL_PROMPT": "0"},
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return result.stdout.decode(errors="replace").strip() if result.returncode == 0 else ""
+    return os.fsencode(query_checkout(directory, *arguments)).decode(errors="replace").strip()
 
 
 def _login() -> str:
