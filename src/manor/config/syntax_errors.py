@@ -90,10 +90,10 @@ class Lines:
         return line, index - self._starts[line - 1] + 1
 
 
-def decoded(text: bytes, file: str) -> tuple[str, tuple[Position, str] | None]:
+def decoded(text: bytes, file: str, errors: str = "strict") -> tuple[str, tuple[Position, str] | None]:
     """Decode a user's file. Return the text, or the position and message of the first invalid byte."""
     try:
-        return decode_text(text, "strict"), None
+        return decode_text(text, errors), None
     except UnicodeDecodeError as error:
         lines = error.object[: error.start].decode(error.encoding).split("\n")
         cause = f"byte 0x{error.object[error.start]:02x} is not {error.encoding.upper()}"

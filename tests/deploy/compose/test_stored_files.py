@@ -2,15 +2,18 @@
 
 import random
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from manor.config.errors import ManorError
+from manor.deploy.compose.compiler import compile_release
 from manor.deploy.compose.encryption import Encryptor
 from manor.deploy.compose.env_entries import format_assignment, join_file, read_values, split_file
-from manor.deploy.compose.parser.dotenv import parse_env
+from manor.deploy.compose.parser.dotenv import parse_env, read_env_file
 from manor.deploy.compose.parser.loader import Selection
 from manor.deploy.compose.parser.model import Diagnostics
+from manor.deploy.compose.service import Target
 from manor.deploy.compose.stored_files import Checkout, StoredFiles, find_local_files
 from manor.deploy.deployment.assemble.lost_variables import find_lost_variables, record_sources
 from manor.model.stored_env import EnvEntry, ProjectEnv
@@ -43,6 +46,23 @@ def test_a_stored_env_file_gives_the_same_values():
         expected = parse_env(text, ".env", outer, Diagnostics())
         assert read_values(split_file(".env", text.encode(), "env"), outer) == expected
     assert expected["C"] == "1\t$"
+
+
+def test_only_a_comment_may_be_in_another_encoding(tmp_path):
+    (file := tmp_path / ".env").write_bytes(b"# f\xfcr alle\nA=$B # f\xfcr mich\nC=\xc3\xbc\n")
+    assert read_env_file(file, ".env", {"B": "b"}, Diagnostics()) == {"A": "b", "C": "ü"}
+    assert read_values(split_file(".env", file.read_bytes(), "env"), {"B": "b"}) == {"A": "b", "C": "ü"}
+    with pytest.raises(ManorError, match=r"\.env:2:1: the value of C is not UTF-8"):
+        split_file(".env", b"# f\xfcr alle\nC=\xfc\n", "env")
+
+
+def test_a_clone_mounts_the_stored_file_that_it_lacks(checkout):
+    Path("compose.yaml").write_text("x-manor: {env: cluster}\nservices: {web: {image: web, volumes: ['./.env:/e:ro']}}")
+    diagnostics, encrypted = Diagnostics(), []
+    files = StoredFiles(checkout, ProjectEnv(entries=split_file(".env", b"KEY=stored", "env")))
+    project = files.load("shop", Selection(), diagnostics)
+    compile_release(project, Target(encrypt=lambda _name, content: encrypted.append(content) or "x"), diagnostics)
+    assert encrypted == [b"KEY=stored\n"]
 
 
 def test_any_text_can_be_set():

@@ -287,6 +287,8 @@ class Binds:
             return replace(volume, attributes=self._sources.first_attributes(owner) or None)
         if self._sources.is_no_longer_shipped(owner):
             return volume
+        if self._service.project.is_replaced(owner.path):
+            return self._encrypt_file(key, owner.volume, owner.path)
         real = Path(os.path.realpath(owner.path))
         if owner.kind is Kind.SHIPPED and not owner.is_file and not os.path.lexists(owner.path):
             remedy = f"deploy from a checkout that has it, or start it empty with {setting_for(DATA, owner)}"

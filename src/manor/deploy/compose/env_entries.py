@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.config.syntax_errors import decoded
-from manor.deploy.compose.parser.dotenv import parse_env
+from manor.deploy.compose.parser.dotenv import decode_env, parse_env
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.model.stored_env import EnvEntry, FileKind
 
@@ -20,7 +19,7 @@ def split_file(file: str, content: bytes, kind: FileKind) -> list[EnvEntry]:
     """Return a file's entries. An env file loses its comments, and keeps its references. Raises ManorError."""
     if kind not in ENV_KINDS:
         return [EnvEntry(file=file, secret=content, kind=kind)]
-    text, error = decoded(content, file)
+    text, error = decode_env(content, file)
     if error:
         raise ManorError(f"{error[0]}: {error[1]}")
     found: list[tuple[str, str]] = []

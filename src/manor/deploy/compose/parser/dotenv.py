@@ -14,7 +14,7 @@ from manor.config.expansion import ExpansionBudget
 from manor.config.files import read_input
 from manor.config.syntax_errors import decoded
 from manor.deploy.compose.parser.interpolation import PASSWORD_NAME, interpolate
-from manor.deploy.compose.parser.model import Diagnostics, FileSource, from_disk, located
+from manor.deploy.compose.parser.model import Diagnostics, FileSource, Located, from_disk, located
 
 FILE_BYTES_MAX: Final = MIB
 
@@ -22,6 +22,7 @@ _IGNORED: Final = re.compile(r"(?:\s+|#[^\n]*)*")
 _KEY: Final = re.compile(r"(?:export[^\S\n]++)?([\w.\[\]-]++)[^\S\n]*+(?:([=:])[^\S\n]*+|$)", re.MULTILINE)
 _QUOTED: Final = re.compile(r"""(["'])((?:\\.|(?!\1)[^\\])*)\1""", re.DOTALL)
 _REST_OF_LINE: Final = re.compile("[^\n]*")
+_UNDECODED: Final = re.compile(r"[\udc80-\udcff]")
 _ESCAPE: Final = re.compile(r"\\(0[0-3][0-7]{2}|.)")
 _ESCAPES: Final = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$"}
 
@@ -41,13 +42,24 @@ def read_env_file(
     """Read a file; see `parse_env`. With `raw`, quotes and `$` are ordinary characters. Raises OSError."""
     private = source(path, "raw-env" if raw else "env")
     content = read_input(path, FILE_BYTES_MAX + 1) if private is None else private.content
-    text, error = decoded(content, shown)
+    text, error = decode_env(content, shown)
     if len(content) > FILE_BYTES_MAX:
         error = Position(shown, 1, 1), "the file is larger than 1 MiB; pass large values as `secrets` or `configs`"
     if error:
         diagnostics.error(*error)
         return {}
     return parse_env(text, shown, variables, diagnostics, earlier=earlier, raw=raw, on_use=on_use, budget=budget)
+
+
+def decode_env(content: bytes, file: str) -> tuple[str, tuple[Position, str] | None]:
+    """Return an env file's text, or an error. As in Docker Compose, a comment may be in any encoding."""
+    text, error = decoded(content, file, "surrogateescape")
+    if _UNDECODED.search(text):
+        for name, value in parse_env(text, file, {}, Diagnostics()).items():
+            if _UNDECODED.search(value):
+                assert isinstance(name, Located)
+                return "", (name.at, f"the value of {name} is not UTF-8; save the file in UTF-8")
+    return _UNDECODED.sub("?", text), error
 
 
 def parse_env(

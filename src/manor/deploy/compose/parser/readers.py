@@ -54,9 +54,8 @@ class Scope(msgspec.Struct, frozen=True):
     def use(self, name: str) -> str | None:
         """Return a variable's value, and record that the project needs it."""
         value = self.variables.get(name)
-        self.record_use(
-            name, has_value=bool(value), is_needed=bool(value), at=name.at if isinstance(name, Located) else None
-        )
+        at = name.at if isinstance(name, Located) else None
+        self.record_use(name, has_value=bool(value), is_needed=bool(value), at=at)
         return value
 
     def record_use(self, name: str, *, has_value: bool, is_needed: bool, at: Position | None = None) -> None:
