@@ -106,6 +106,36 @@ def test_grep_searches_the_whole_range_across_rotations(node, run):
     assert run("shop --grep traceback -i -n 1")[0] == ["\x1b[31mTRACE\x1b[0mBACK"]
 
 
+@pytest.mark.parametrize(
+    ("options", "found"),
+    [
+        ("Traceback|Error", ["Traceback (a|b)", "KeyError: 7"]),
+        (r"Traceback\|Error", ["Traceback (a|b)", "KeyError: 7"]),
+        ("^keyerror -i", ["KeyError: 7"]),
+        (":[[:space:]][0-9]$", ["KeyError: 7"]),
+        (r"\<a\>", ["Traceback (a|b)"]),
+        ("a[|]b", ["Traceback (a|b)"]),
+        ("(a| -F", ["Traceback (a|b)"]),
+        ("(x+x+)+y", []),
+    ],
+)
+def test_grep_takes_a_pattern(node, run, options, found):
+    node.write(f"{numbered(3_000)}Traceback (a|b)\n{numbered(3_000)}KeyError: 7\r\n{'x' * 5_000}\n{numbered(3_000)}")
+    assert run(f"shop --grep {options}") == (found, "")
+
+
+@pytest.mark.parametrize("pattern", ["(a", r"(a)\1", "(a{1000}){1000}"])
+def test_a_node_refuses_a_pattern_that_it_cannot_bound(node, pattern):
+    with pytest.raises(HttpProblem, match=r"invalid pattern: .*add -F"):
+        node.page(grep=pattern, regex="1")
+
+
+def test_a_compose_file_after_follow_is_no_service(capsys):
+    with pytest.raises(SystemExit):
+        logs.logs(["-f", "compose.yml"])
+    assert "write `--file compose.yml`" in capsys.readouterr().err
+
+
 def test_a_time_range_is_complete_and_ordered_across_pages_instances_and_nodes(nodes, run):
     for turn in range(8):
         text = numbered(turn * 4000, (turn + 1) * 4000)

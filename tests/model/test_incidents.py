@@ -108,7 +108,7 @@ def test_a_release_that_serves_errors_has_one_count_and_says_why_it_stays():
 
 def test_a_dead_node_keeps_the_advice_on_its_volumes():
     message, _, part, remedy = printed_problems(world_after(strand_database))
-    assert (message, part) == ("! n2 is dead", "  - site: 1 of db cannot be placed")
+    assert (message, part) == ("! n2 is dead", "  - site: 1 instance of db cannot be placed")
     assert remedy.startswith("      Start n2.")
 
 

@@ -142,7 +142,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("release_unusable warning site -", "v4 cannot be used: why", lambda w: w.site.update(bad_versions={"v4": "why"})),
     ("daemon_missing critical site -", "`wbe` is not in", lambda w: w.site.update(missing_daemons={"wbe": "only web"})),
     ("render_failed critical site n2", "n2: bad template", lambda w: w.reports["n2"].update(roles=FAILED_RENDER)),
-    ("unplaceable warning site -", "2 of web cannot be placed: no GPU",
+    ("unplaceable warning site -", "2 instances of web cannot be placed: no GPU",
      lambda w: w.site.update(unplaced={"web": 2}, unplaced_reasons={"web": "no GPU"})),
     ("unplaceable critical site -", "1 of db cannot", lambda w: w.site.update(unplaced={"db": 1})),
     ("crash_loop critical site n2", "(7 restarts): exit 1",
@@ -344,7 +344,7 @@ def test_services_on_one_dead_node_are_one_problem_that_knows_their_backups(back
     ("pin", "obstacle", "message"),
     [
         (create("site/data", "n2", 1, 0), None, "db is waiting: volume `data` is being created"),
-        (None, "no node fits", "1 of db cannot be placed: volume `data` has no node yet: no node fits"),
+        (None, "no node fits", "1 instance of db cannot be placed: volume `data` has no node yet: no node fits"),
     ],
 )
 def test_a_volume_that_is_being_created_is_no_failure_to_place_its_service(pin, obstacle, message):

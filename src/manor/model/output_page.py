@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from manor.model.log_patterns import compile_pattern
 from manor.model.names import name_instance
 from manor.model.schedule import ENTRY_SUFFIX
 
@@ -89,6 +90,8 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     since: int = 0
     until: int = 0
     grep: str = ""
+    # `grep` is a regular expression instead of plain text.
+    regex: bool = False
     ignore_case: bool = False
     context: int = 0
     last: int | None = None
@@ -112,9 +115,11 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return not self.process or re.fullmatch(pattern, name) is not None
 
     def matches(self, text: str) -> bool:
-        """Return whether the text, as a terminal would show it, contains `grep`."""
+        """Return whether the text, as a terminal would show it, contains `grep`. Raises BadPattern."""
         if "\x1b" in text:
             text = ESCAPE_SEQUENCE.sub("", text)
+        if self.regex:
+            return compile_pattern(self.grep, self.ignore_case)(text.replace("\r", "\n"))
         return self.grep.casefold() in text.casefold() if self.ignore_case else self.grep in text
 
 

@@ -78,7 +78,7 @@ def test_an_agent_gets_the_words_from_a_verwalter_that_needs_credentials(tmp_pat
             return " ".join(found["annotations"]["summary"] for found in agent.prometheus("alerts")["alerts"])
 
         with running(agent):
-            wait_until(lambda: "site: 2 of web cannot be placed" in summaries(), within_s=120)
+            wait_until(lambda: "site: 2 instances of web cannot be placed" in summaries(), within_s=120)
 
 
 def test_a_problem_does_not_resolve_while_no_leader_looks_for_it():

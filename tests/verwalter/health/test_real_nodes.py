@@ -85,7 +85,9 @@ def test_all_consumers_show_the_same_problem(tmp_path, monkeypatch, capsys):
         agent = client(cluster)
         monkeypatch.setattr(clusters.Cluster, "any_agent", lambda _: agent)
         cluster.write("alpha", ROLES, SITE.replace("3,", "3, placement: {max-per-node: 1},"))
-        message = expect(agent, "unplaceable", saying="2 of web cannot be placed: alpha: max-per-node").message
+        message = expect(
+            agent, "unplaceable", saying="2 instances of web cannot be placed: alpha: max-per-node"
+        ).message
         assert status.main(["--cluster", "root@shop"]) == 1
         first, second, *_ = capsys.readouterr().out.splitlines()
         assert first == f"! {message}" and second.endswith("(`verwalter-ctl explain site --cluster root@shop`)")

@@ -14,6 +14,7 @@ from manor.model.verdict import Verdict
 from manor.model.views.releases import ReleaseInfo
 
 SUBJECT_MAX: Final = 40
+_REASON_MAX: Final = 100
 _CHANGES_MAX: Final = 3
 _HEADER: Final = ("VERSION", "DEPLOYED", "COMMIT", "BY", "RESULT", "WATCH", "CHANGES")
 
@@ -31,7 +32,7 @@ def _outcome(verdict: Verdict) -> str:
 
 
 def _row(release: ReleaseInfo) -> tuple[str, ...]:
-    result = f"{release.result} ({release.reason})" if release.reason else release.result
+    result = f"{release.result} ({shortened(release.reason, _REASON_MAX)})" if release.reason else release.result
     if release.result == "replaced" and not release.kept:
         result += ", no longer kept"
     changes = [str(change) for change in release.changes or ()]

@@ -31,6 +31,7 @@ from manor.deploy.deployment.execute.last_lines import NODES_AT_ONCE, read_outpu
 from manor.host.kernel.threads import preload_msgspec_types
 from manor.http.agent_clock import cluster_time
 from manor.http.client import Client, NoConnection, Refused
+from manor.model.log_patterns import BadPattern, is_plain_text
 from manor.model.names import name_instance
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, OutputLine, OutputPage, OutputQuery, printable
 from manor.model.responses import NodeInfo, Status
@@ -84,7 +85,9 @@ def _arguments(parser: Parser) -> None:
     add("--since", metavar="TIME", type=_parse_time, help="start at an age (10m) or a time (2027-01-31T14:00)")
     add("--until", metavar="TIME", type=_parse_time, help="stop at an age or a time")
     add("--node", metavar="NAME", help="show only this node's output")
-    add("--grep", metavar="TEXT", default="", help="show only lines that contain TEXT; searches rotated logs too")
+    text = "show only lines that match, as with `grep -E` but without backreferences; searches rotated logs too"
+    add("--grep", metavar="PATTERN", default="", help=text)
+    add("-F", "--fixed-strings", action="store_true", help="take --grep as plain text")
     add("-i", "--ignore-case", action="store_true", help="make --grep case-insensitive")
     add("-C", dest="context", metavar="N", type=int, default=0, help="show N lines of context around each match")
     add("--no-color", action="store_true", help="print without colours")
@@ -105,6 +108,8 @@ def _print_local(context: Context, run: BackgroundRun) -> None:
 
 def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
     """Return the projects to read, each with a query for one of its services or for all."""
+    if files := [name for name in context.options.names if name.endswith((".yml", ".yaml"))]:
+        context.usage_error(f"here -f means --follow; write `--file {files[0]}`")
     query = _query(context)
     selection = context.project
     named = [_locate(selection, name) for name in context.options.names]
@@ -144,6 +149,7 @@ def _query(context: Context) -> OutputQuery:
         since=_to_ms(options.since),
         until=_to_ms(options.until),
         grep=options.grep,
+        regex=not (options.fixed_strings or is_plain_text(options.grep)),
         ignore_case=options.ignore_case,
         context=options.context,
         last=min(count, LINES_MAX) if isinstance(count, int) else last,
@@ -212,6 +218,8 @@ class _NodeLog:
             yield from self._search(agent)
             self.error = None
         except (NoConnection, Refused) as error:
+            if isinstance(error, Refused) and error.status == 400 and self._query.regex and self._cursor is None:
+                raise BadPattern(str(error)) from None
             self.is_unknown = isinstance(error, Refused) and error.status == 404 and self._cursor is None
             if self.error is None and not self.is_unknown:
                 warn(f"{self.name}: its output is missing: {error}")

@@ -89,7 +89,10 @@ class Remote(msgspec.Struct, frozen=True):
         if done.returncode == 0:
             return strip_greeting(done.stdout).decode(errors="replace")
         if MARKER in done.stdout and not has_started and 0 < done.returncode < KILLED:
-            raise RootRefused(f"{self._describe(done)}; log in as root, or as a user with passwordless sudo")
+            raise RootRefused(
+                f"{self._describe(done)}; this needs root on the node,"
+                " so ask an administrator, or log in as root or as a user with passwordless sudo"
+            )
         if has_started and done.returncode == _CALL_REFUSED:
             raise CallRefused(f"{self.login}: {last_errors(done.stderr)}")
         raise RemoteFailed(self._describe(done))

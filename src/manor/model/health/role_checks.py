@@ -213,7 +213,8 @@ def _unplaceable(
     for daemons in groups.values():
         first = daemons[0]
         waits = [role.volume_waits[daemon] for daemon in daemons if daemon in role.volume_waits]
-        message = f"{role.unplaced[first]} of {first} cannot be placed"
+        count = role.unplaced[first]
+        message = f"{count} instance{'s' * (count != 1)} of {first} cannot be placed"
         if waits and waits[0].cause == "unpinned" and waits[0].node is not None:
             message = f"{first} is waiting"  # a node is chosen for its new volume, so nothing is wrong with placement
         if len(daemons) > 1:

@@ -20,6 +20,7 @@ from manor.http.message import Request, Response
 from manor.http.read_limits import may_read
 from manor.ingress.access_log import ROTATIONS_KEPT
 from manor.lithos import process_config as lithos
+from manor.model.log_patterns import BadPattern
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.api.log_search import LogSearch
@@ -167,17 +168,23 @@ def _output_query(request: Request) -> OutputQuery:
         raise HttpProblem(400, "`order` must be `newest` or `oldest`")
     if (context := _count(request, "context", 0)) > CONTEXT_MAX:
         raise HttpProblem(400, f"`context` can be at most {CONTEXT_MAX}")
-    return OutputQuery(
+    query = OutputQuery(
         process=given.get("process", ""),
         instance=given.get("instance", ""),
         since=_time(request, "since"),
         until=_time(request, "until"),
         grep=given.get("grep", ""),
+        regex=given.get("regex", "").lower() in ("1", "true"),
         ignore_case=given.get("ignore_case", "").lower() in ("1", "true"),
         context=context,
         per_instance=given.get("per_instance", "").lower() in ("1", "true"),
         last=None if given.get("order") == "oldest" else min(_count(request, "last", LINES), LINES_MAX),
     )
+    try:
+        query.matches("")
+    except BadPattern as error:
+        raise HttpProblem(400, str(error)) from None
+    return query
 
 
 def _count(request: Request, name: str, default: int) -> int:

@@ -91,12 +91,12 @@ OPERATIONS: Final = {
     "/v1/logs/access/{role}": Operation(
         "Requests that one node's ingress has served for a role",
         OutputPage,
-        "node process since until grep ignore_case context last per_instance order after",
+        "node process since until grep regex ignore_case context last per_instance order after",
     ),
     "/v1/logs/output/{role}": Operation(
         "Output of a role's instances and jobs on one node",
         OutputPage,
-        "node process instance since until grep ignore_case context last per_instance order after",
+        "node process instance since until grep regex ignore_case context last per_instance order after",
     ),
     "/v1/logs/shipped/{role}": Operation(
         "Shipped files that one node has skipped or set aside", list[ShippedUpdate], "node within_ms"
@@ -141,6 +141,7 @@ PARAMETERS: Final = {
     "process": "Only this daemon or command.",
     "instance": "Only this instance, such as `web-a.0`.",
     "grep": "Only lines that contain this text.",
+    "regex": "`1` makes `grep` a regular expression, as for `manor logs --grep`.",
     "ignore_case": "`1` makes `grep` ignore case.",
     "context": "Number of lines around each match.",
     "per_instance": "`1` applies `last` to each instance.",
