@@ -221,7 +221,7 @@ def test_a_ci_name_is_free_after_its_revocation(shop, monkeypatch):
         ),
         revoke_token=lambda _cluster, name, _warn: tokens.remove(name),
     )
-    login = CiLogin(destination="ci@n1", private_key=b"key", host_key="key", ssh_options=[])
+    login = CiLogin(destination="ci@n1", private_key=b"key", host_key="key", port=22, obstacle=None)
     monkeypatch.setattr(ci, "administration", administration)
     monkeypatch.setattr(ci, "create_login", lambda *_: login)
     monkeypatch.setattr(ci, "remove_login", lambda *_: [])

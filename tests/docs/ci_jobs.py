@@ -1,13 +1,14 @@
-"""Run the workflows of the CI guide on a runner that has manor already."""
+"""Run the workflows of `manor ci create` on a runner that has manor already."""
 
 import re
 
 import yaml
 
-from tests.docs.pages import DOCS, FILE
+from manor.deploy.provision.ci_workflows import Job, github_workflow, gitlab_workflow
+from tests.docs.pages import DOCS
 
 GUIDE = (DOCS / "teams/ci.md").read_text()
-PREPARATION = GUIDE.partition("## GitHub Actions")[0]
+PREPARATION = GUIDE.partition("## What the job does")[0]
 REVOCATION = GUIDE.partition("## End the job's access")[2]
 
 
@@ -15,9 +16,11 @@ def printed_secrets(output):
     return dict(re.findall(r"(?m)^(MANOR_\w+)=(.*)$", output))
 
 
-def deploy_steps(secrets):
+def deploy_steps(secrets, job=None):
     """Return the script and the variables of GitHub's step, and of GitLab's."""
-    github, gitlab = (yaml.safe_load(text) for _, text in FILE.findall(GUIDE))
-    step = github["jobs"]["deploy"]["steps"][-1]
-    passed = {name: secrets[re.fullmatch(r"\$\{\{ secrets\.(\w+) }}", text)[1]] for name, text in step["env"].items()}
-    return [("set -e\n" + step["run"], passed), ("\n".join(["set -e", *gitlab["deploy"]["script"]]), secrets)]
+    job = job or Job()
+    step = yaml.safe_load(github_workflow(job))["jobs"]["deploy"]["steps"][-1]
+    names = {name: re.fullmatch(r"\$\{\{ secrets\.(\w+) }}", text)[1] for name, text in step["env"].items()}
+    (gitlab,) = yaml.safe_load(gitlab_workflow(job, is_included=False)).values()
+    passed = {name: secrets.get(secret, "") for name, secret in names.items()}
+    return [(step["run"], passed), ("\n".join(gitlab["script"]), secrets)]

@@ -95,7 +95,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             env_files=given.env_files or list(map(Path, chosen.target.env_files)),
             profiles=given.profiles or chosen.target.profiles,
             target_name=chosen.target.project,
-            targets=chosen.targets,
+            targets=list(chosen.targets.values()),
             without_target=None if options.target else given,
         )
 

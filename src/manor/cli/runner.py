@@ -52,14 +52,14 @@ class Context:
         self._parser = parser
         self._cleanup = cleanup
         self._typed = argparse.Namespace(**vars(options))
-        self._target: ChosenTarget | None = None
+        self.target: ChosenTarget | None = None
 
     def apply_target(self) -> None:
         """Complete the options from the target of manor.yaml that they select."""
         if self.options.target is not None or "--project-name" in self._parser._option_string_actions:
             from manor.cli.targets import apply_target
 
-            self._target = apply_target(self.options)
+            self.target = apply_target(self.options)
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -102,7 +102,7 @@ class Context:
         """The project chosen by its target, `-p`, `-f`, `--env-file`, `COMPOSE_*` and the working directory."""
         from manor.cli.project import ProjectSelection
 
-        return ProjectSelection.from_options(self.options, self._target)
+        return ProjectSelection.from_options(self.options, self.target)
 
     @cached_property
     def display(self) -> Display:

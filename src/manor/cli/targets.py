@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError, visible
 from manor.config.loader import load
-from manor.deploy.deployment.manifest import FILE, ProjectRole, Target
+from manor.deploy.deployment.manifest import FILE, Name, ProjectRole, Target
 from manor.deploy.provision.clusters import DEFAULT
 
 
@@ -29,7 +29,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: str = DEFAULT
     roles: dict[str, ProjectRole] = {}
-    targets: dict[str, Target] = {}
+    targets: dict[Name, Target] = {}
     default: str | None = None
 
     @property
@@ -59,8 +59,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 class ChosenTarget(NamedTuple):
     """The target of a command, and all targets with the default first. Their paths are from the working directory."""
 
+    name: str
     target: Target
-    targets: Sequence[Target]
+    targets: Mapping[str, Target]
 
 
 def find_manifest(start: Path) -> tuple[Path, Manifest] | None:
@@ -98,7 +99,7 @@ def apply_target(options: argparse.Namespace) -> ChosenTarget | None:
         options.project_name = options.project_name or target.project
     if (options.target or target.cluster != manifest.default_cluster) and not getattr(options, "local", False):
         options.cluster = options.cluster or target.cluster
-    return ChosenTarget(replace(target, project=project or target.project), list(targets.values()))
+    return ChosenTarget(name, replace(target, project=project or target.project), targets)
 
 
 def _resolved(target: Target, directory: Path, cluster: str) -> Target:

@@ -6,6 +6,9 @@ import argparse
 import base64
 import re
 
+from msgspec.structs import replace
+
+from manor.cli.access.ci_workflow import SYSTEMS, plan_job, write_workflow
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deploy.client import changes
@@ -13,6 +16,7 @@ from manor.deploy.client.options import duration
 from manor.deploy.client.tables import print_json
 from manor.deploy.provision import administration
 from manor.deploy.provision.ci_logins import create_login, remove_login
+from manor.deploy.provision.ci_workflows import SECRETS
 from manor.deploy.provision.members import refresh_members
 from manor.http.agent_clock import cluster_time
 from manor.http.trust.tokens import make_token
@@ -32,12 +36,15 @@ def _create_arguments(parser: Parser) -> None:
     _name_argument(parser)
     text = "time until the token expires, such as 365d (default: never)"
     parser.add_argument("--ttl", metavar="DURATION", type=duration, help=text)
+    text = "write the workflow for this CI system (default: the one that the repository uses)"
+    parser.add_argument("--workflow", choices=SYSTEMS, help=text)
 
 
 def _create(context: Context) -> None:
     name = context.options.name
     cluster = context.cluster
     projects = tuple(context.project.roles or [context.project.name])
+    job = plan_job(context)
     if any(token.name == name for token in administration.list_tokens(cluster, context.warn)):
         raise ManorError(f"a token named {name} exists; choose another name, or first run `manor ci revoke {name}`")
     host = next(host for host in cluster.file.hosts if host.login == (context.agent.login or host.login))
@@ -47,12 +54,9 @@ def _create(context: Context) -> None:
         name, "deployer", context.options.ttl, roles_allowed=projects, now=cluster_time(), limit_reads=True
     )
     administration.add_token(cluster, entry, context.warn)
-    secrets = {
-        "MANOR_LOGIN": login.destination,
-        "MANOR_HOST_KEY": login.host_key,
-        "MANOR_SSH_KEY": base64.b64encode(login.private_key).decode(),  # GitLab masks only values of one line
-        "MANOR_TOKEN": token,
-    }
+    # The key is encoded, because GitLab masks only values of one line.
+    values = (login.destination, login.host_key, base64.b64encode(login.private_key).decode(), token)
+    secrets = dict(zip(map(job.secret, SECRETS), values, strict=True))
     context.note(
         f"{name} may deploy {', '.join(projects)}. Store these secrets in your CI system; they are shown once:"
     )
@@ -60,9 +64,9 @@ def _create(context: Context) -> None:
         print_json(secrets)
     else:
         print("\n".join(f"{variable}={value}" for variable, value in secrets.items()))
-    if login.ssh_options:
-        options = " ".join(login.ssh_options)
-        context.warn(f"this computer reaches {host.name} with `{options}`; add that to the job's MANOR_SSH_COMMAND")
+    write_workflow(context, replace(job, port=login.port))
+    if login.obstacle is not None:
+        context.warn(f"{login.obstacle}; run the job on a runner that reaches port {login.port} there directly")
 
 
 def _revoke(context: Context) -> None:
@@ -89,7 +93,7 @@ main = Command(
     subcommands=[
         Command(
             "create",
-            "create an SSH login and a deployer's token, and print the secrets to store",
+            "create an SSH login and a deployer's token, print the secrets to store, and write the workflow",
             _create,
             _create_arguments,
             project=True,

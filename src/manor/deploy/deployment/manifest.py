@@ -10,13 +10,13 @@ from manor.config.units import Pattern
 
 FILE: Final = "manor.yaml"
 
-_ProjectName = Annotated[str, Pattern("[a-z0-9][a-z0-9_-]*", "write lowercase letters, digits, `-` and `_`")]
+Name = Annotated[str, Pattern("[a-z0-9][a-z0-9_-]*", "write lowercase letters, digits, `-` and `_`")]
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
     """One deployment of a project, such as production. Each field stands for the option of the same name."""
 
-    project: _ProjectName | None = None
+    project: Name | None = None
     files: tuple[str, ...] = ()
     env_files: tuple[str, ...] = ()
     profiles: tuple[str, ...] = ()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import ipaddress
 import shlex
 import subprocess
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -26,7 +28,9 @@ class CiLogin(Struct, frozen=True, kw_only=True):
     destination: str  # USER@HOST, without the aliases of this computer's SSH config
     private_key: bytes
     host_key: str  # its type and its base64
-    ssh_options: list[str]  # what else this computer needs to reach the node
+    port: int
+    # This says why a hosted runner cannot reach the node.
+    obstacle: str | None
 
 
 def create_login(cluster: Cluster, host: Host, name: str) -> CiLogin:
@@ -49,15 +53,26 @@ def create_login(cluster: Cluster, host: Host, name: str) -> CiLogin:
             raise RemoteFailed(f"{error}; let sshd accept {account}, as in its `AllowUsers`, and repeat the command")
         private_key = key.read_bytes()
     settings = dict(line.partition(" ")[::2] for line in _run([*ssh, "-G", "--", host.login]).splitlines())
-    options = [f"-p {settings['port']}"] if settings["port"] != "22" else []
-    options += [f"-J {settings['proxyjump']}"] if "proxyjump" in settings else []
     preferred = min(host_keys.splitlines(), key=lambda line: not line.startswith("ssh-ed25519 "))
     return CiLogin(
         destination=f"{account}@{settings['hostname']}",
         private_key=private_key,
         host_key=" ".join(preferred.split()[:2]),
-        ssh_options=options,
+        port=int(settings["port"]),
+        obstacle=_find_obstacle(settings),
     )
+
+
+def _find_obstacle(settings: Mapping[str, str]) -> str | None:
+    host = settings["hostname"]
+    if settings.keys() & {"proxyjump", "proxycommand"}:
+        return f"this computer reaches {host} through a jump host, where the job has no login"
+    # A name may resolve to other addresses there.
+    with contextlib.suppress(ValueError):
+        address = ipaddress.ip_address(host)
+        if address.version == 6 or not address.is_global:
+            return f"a hosted runner may have no route to {host}, which is no public IPv4 address"
+    return None
 
 
 def remove_login(cluster: Cluster, name: str, say: Callable[[str], None]) -> list[str]:
