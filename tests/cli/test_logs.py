@@ -82,8 +82,8 @@ def run(nodes, monkeypatch, capsys):
         page = node.access(**query) if path.startswith("/v1/logs/access/") else node.page(**query)
         return page
 
-    def run(words):
-        assert logs.logs([*words.split(), "--json"]) == 0
+    def run(words, status=0):
+        assert logs.logs([*words.split(), "--json"]) == status
         out, err = capsys.readouterr()
         return [json.loads(line)["text"] for line in out.splitlines()], err
 
@@ -159,13 +159,20 @@ def test_context_equals_a_naive_search_wherever_blocks_and_pages_end(node, run, 
     assert run(f"shop --grep error -C {context} -n 1000") == (expected, "")
 
 
+def test_only_a_service_of_the_release_may_have_no_logs(node, run, monkeypatch):
+    view = SimpleNamespace(services=lambda _: {"web": None, "job": None})
+    monkeypatch.setattr(logs.Connection, "view", lambda _: view)
+    node.write("started\n")
+    assert run("shop/job") == ([], "warning: `job` has no logs; these have: shop/web.0\n")
+    assert run("shop/wbe", status=1) == ([], "manor logs: `wbe` has no logs; these have: shop/web.0\n")
+
+
 def test_every_omission_is_reported(nodes, node, run):
     node.write(numbered(100))
     assert run("shop") == (numbered(100).split(), "")
     node.write("100\n")
     lines, err = run("shop")
     assert lines == numbered(1, 101).split() and "only the last 100 lines of a;" in err
-    assert "`wbe` has no logs; these have: shop/web.0" in run("shop/wbe")[1]
     node.write("oldest\n", age_s=3600, rotated=1)
     node.sandbox.write_text("output-count: 1\n")
     assert "log rotation has kept nothing older than" in run("shop --since 2h")[1]

@@ -111,7 +111,7 @@ def test_suggested_commands_parse():
 
 
 def completed(command, cluster="prod", files=(), project=None):
-    options = argparse.Namespace(cluster=cluster, compose_files=files, project_name=project, target=None)
+    options = argparse.Namespace(cluster=cluster, compose_files=files, project_name=project, target_name=None)
     text = complete_commands(f"run `manor {command}` first", options, _common_options, options)
     return text.removeprefix("run `manor ").removesuffix("` first")
 

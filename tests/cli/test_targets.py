@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from manor.cli import main
+from manor.cli import SUBCOMMANDS, _load, main
 from manor.cli.projects import target_offer
 from manor.cli.runner import Command
 from manor.cli.targets import find_manifest
@@ -105,6 +105,15 @@ def test_the_default_target_narrows_and_redirects_nothing():
     assert inspect("", names) == (None, None)
     assert inspect("--target staging", names) == ("staging", "staging")
     assert inspect("", lambda context: context.project.service("other/web")) == ("other", "web")
+
+
+@pytest.mark.parametrize("name", SUBCOMMANDS)
+def test_no_argument_of_a_command_is_taken_for_the_target(name):
+    command = _load(name)
+    if isinstance(command, Command):
+        for one in (command, *command.subcommands):
+            flags = [action.option_strings for action in one.parser()._actions if action.dest == "target_name"]
+            assert flags in ([], [["--target"]])
 
 
 def test_paths_are_relative_to_the_file(monkeypatch):

@@ -96,7 +96,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             profiles=given.profiles or chosen.target.profiles,
             target_name=chosen.target.project,
             targets=list(chosen.targets.values()),
-            without_target=None if options.target else given,
+            without_target=None if options.target_name else given,
         )
 
     @property

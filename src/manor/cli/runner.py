@@ -56,7 +56,7 @@ class Context:
 
     def apply_target(self) -> None:
         """Complete the options from the target of manor.yaml that they select."""
-        if self.options.target is not None or "--project-name" in self._parser._option_string_actions:
+        if self.options.target_name is not None or "--project-name" in self._parser._option_string_actions:
             from manor.cli.targets import apply_target
 
             self.target = apply_target(self.options)
@@ -206,7 +206,7 @@ class Command(Struct, frozen=True):
 
     def parser(self) -> Parser:
         parser = Parser(prog=f"manor {self.name}", description=self.description, epilog=self.epilog)
-        parser.set_defaults(json=False, cluster=None, target=None)
+        parser.set_defaults(json=False, cluster=None, target_name=None)
         parser.set_defaults(project_name=None, compose_files=[], env_files=[], profiles=[])
         self._add_options(parser, None)
         _add_habits(parser, self.name)
@@ -236,7 +236,8 @@ class Command(Struct, frozen=True):
         has_cluster = self.cluster and (parent is None or parent.cluster)
         has_project = self.project or (parent is not None and parent.project)
         if has_cluster or has_project:
-            add("--target", metavar="NAME", default=unset, help="a target of manor.yaml (default: its `default`)")
+            text = "a target of manor.yaml (default: its `default`)"
+            add("--target", dest="target_name", metavar="NAME", default=unset, help=text)
         if has_cluster:
             text = "a saved cluster or USER@HOST (default: from manor.yaml, else `default`)"
             add("--cluster", metavar="NAME", default=unset, help=text)

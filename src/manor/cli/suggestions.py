@@ -31,7 +31,7 @@ def complete_commands(
 
     `completed` are the options with the project and cluster of their target.
     """
-    if completed.cluster is None and not options.compose_files and not options.target:
+    if completed.cluster is None and not options.compose_files and not options.target_name:
         return text
 
     def complete(match: re.Match[str]) -> str:
@@ -40,8 +40,8 @@ def complete_commands(
         taken = None if "--help" in words else taken_by(name, words)
         if taken is None:
             return match[0]
-        if options.target and _is_for_target(words, taken, completed.project_name):
-            missing = ["--target", options.target, *_options_to_repeat(name, words, taken, options)]
+        if options.target_name and _is_for_target(words, taken, completed.project_name):
+            missing = ["--target", options.target_name, *_options_to_repeat(name, words, taken, options)]
         else:
             missing = _options_to_repeat(name, words, taken, completed)
         added = "".join(f" {shlex.quote(word)}" for word in missing)

@@ -80,24 +80,24 @@ def apply_target(options: argparse.Namespace) -> ChosenTarget | None:
     One that the options name, and so is more than the working directory's default, fills in `--cluster` and `-p`.
     """
     directory, manifest = find_manifest(Path.cwd()) or (Path.cwd(), Manifest())
-    if options.target not in (None, *manifest.targets):
+    if options.target_name not in (None, *manifest.targets):
         known = f"it has {', '.join(manifest.targets)}" if manifest.targets else "add it to `targets` there"
-        raise NoProject(visible(f"{FILE} has no target `{options.target}`; {known}"))
+        raise NoProject(visible(f"{FILE} has no target `{options.target_name}`; {known}"))
     if not manifest.targets:
         return None
     names = dict.fromkeys([manifest.default_name, *manifest.targets])
     targets = {name: _resolved(manifest.targets[name], directory, manifest.cluster) for name in names}
-    project = options.project_name or (None if options.target else os.environ.get("COMPOSE_PROJECT_NAME"))
-    name = options.target or _closest(targets, project, options.cluster)
+    project = options.project_name or (None if options.target_name else os.environ.get("COMPOSE_PROJECT_NAME"))
+    name = options.target_name or _closest(targets, project, options.cluster)
     target = targets[name]
-    if options.target is None and not (project or manifest.roles):
+    if options.target_name is None and not (project or manifest.roles):
         _require_same_files(name, target, options)
-    elif options.target is None and project not in (None, "", target.project):
+    elif options.target_name is None and project not in (None, "", target.project):
         # A preview takes the target's files, but never its secrets.
         target = replace(target, env_files=())
-    if options.target or (name != manifest.default_name and not project):
+    if options.target_name or (name != manifest.default_name and not project):
         options.project_name = options.project_name or target.project
-    if (options.target or target.cluster != manifest.default_cluster) and not getattr(options, "local", False):
+    if (options.target_name or target.cluster != manifest.default_cluster) and not getattr(options, "local", False):
         options.cluster = options.cluster or target.cluster
     return ChosenTarget(name, replace(target, project=project or target.project), targets)
 

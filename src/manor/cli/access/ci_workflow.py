@@ -27,7 +27,7 @@ def plan_job(context: Context) -> Job:
     options = []
     project = given.project_name or context.project.compose_name
     is_of_target = chosen is not None and project == chosen.targets[chosen.name].project
-    if chosen is not None and (is_of_target or given.target):
+    if chosen is not None and (is_of_target or given.target_name):
         options += ["--target", chosen.name]
     # A clone's directory may have another name.
     if project is not None and not is_of_target:

@@ -64,7 +64,7 @@ def _run(context: Context) -> None:
                 printer.close()  # before the warnings
             _report_failures(context, agent, nodes)
             for role, query in sources:
-                _report_omissions([node for node in nodes if node.source == (role, query)], query)
+                _report_omissions(context, [node for node in nodes if node.source == (role, query)])
             if options.follow:
                 _follow(context.connection, nodes, printer)
     except BrokenPipeError:
@@ -360,7 +360,9 @@ def _describe_unknown(selection: ProjectSelection, agent: Client, name: str) -> 
     return f"the project `{name}` is not deployed; `manor status` lists those that are"
 
 
-def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
+def _report_omissions(context: Context, nodes: Sequence[_NodeLog]) -> None:
+    """Warn of lines and services that are left out. Raises ManorError for a name that neither logs nor a release have."""
+    project, query = nodes[0].source
     was_asked_for = query.per_instance and query.last != LINES_MAX  # by --tail, unless the limit has cut it
     truncated = [node.name for node in nodes if node.truncated]
     if query.last and not was_asked_for and truncated:
@@ -369,7 +371,16 @@ def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
     is_complete = all(node.error is None or node.is_unknown for node in nodes)
     if is_complete and instances and not any(map(query.selects, instances)):
         names = sorted(set(map(name_instance, instances)))
-        warn(f"`{query.process}` has no logs; these have: {', '.join(names)}")
+        problem = f"`{query.process}` has no logs; these have: {', '.join(names)}"
+        if not (context.options.follow or _is_declared(context, project, query)):
+            raise ManorError(problem)
+        warn(problem)
+
+
+def _is_declared(context: Context, project: str, query: OutputQuery) -> bool:
+    """Return whether a query names a service that may not have run yet."""
+    services = context.connection.view().services(project)
+    return any(query.selects(f"{project}/{name}.0") for name in services)
 
 
 logs = Command(
