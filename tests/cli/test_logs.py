@@ -130,6 +130,12 @@ def test_a_node_refuses_a_pattern_that_it_cannot_bound(node, pattern):
         node.page(grep=pattern, regex="1")
 
 
+def test_a_page_says_where_lines_between_the_contexts_are_left_out(node):
+    node.write("0\n1\nhit\n2\n3\nhit\n4\n5\n6\nhit\n" + numbered(5_000) + "hit\n")
+    lines = node.page(grep="hit", context="1", instance="web.0").lines
+    assert [line.text for line in lines if line.follows_gap] == ["6", "4999"]
+
+
 def test_a_compose_file_after_follow_is_no_service(capsys):
     with pytest.raises(SystemExit):
         logs.logs(["-f", "compose.yml"])

@@ -49,6 +49,12 @@ def test_the_page_of_a_compose_project() -> None:
 
 @pytest.mark.alone("browser")
 @pytest.mark.slow
+def test_the_logs_page() -> None:
+    run("--test", "web/tests/logs.test.ts")
+
+
+@pytest.mark.alone("browser")
+@pytest.mark.slow
 def test_one_incident_is_one_problem() -> None:
     run("--test", "web/tests/bad-release.test.ts")
 

@@ -15,7 +15,8 @@ export function listProjects(world: World): Record<string, ProjectSummary> {
   ]
   if (world.options.hostile) endpoints.push({ service: HOSTILE, target: 80, domain: HOSTILE })
   const replacing: Record<string, string> = world.roles.get(PROJECT)?.update ? { web: "web-b" } : {}
-  return world.roles.has(PROJECT) && !world.removed.has(PROJECT) ? { [PROJECT]: { endpoints, replacing } } : {}
+  const stopped = Object.keys(SERVICES).filter((name) => world.manualCounts.get(`${PROJECT}/${name}`) === 0)
+  return world.roles.has(PROJECT) && !world.removed.has(PROJECT) ? { [PROJECT]: { endpoints, replacing, stopped } } : {}
 }
 
 export function describeProject(world: World): Project {
@@ -32,7 +33,11 @@ export function describeProject(world: World): Project {
       reason,
       kept: true,
       periods: [{ since: deployed_at, until: index === 0 ? null : deployedAt(index - 1) }],
-      changes: [{ service: text("web"), kind: "updated" }],
+      changes: [
+        { service: text("web"), kind: "updated" },
+        ...(index === 1 ? [{ service: "mail", kind: "removed" as const }] : []),
+      ],
+      rollback_effects: index === 0 ? [] : ["shop.example.com is no longer served", "seed is removed"],
       origin: { deployer: text("ann@example.com"), deployed_at, commit, subject: text(SUBJECTS[index]!) },
     }
   }
@@ -64,6 +69,7 @@ export function describeProject(world: World): Project {
     ],
     releases: world.badRelease?.releases ?? role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
     guarantees: GUARANTEES,
+    written_volumes: { db: ["data"] },
   }
 }
 

@@ -8,6 +8,7 @@ import { createServer, type IncomingMessage, type Server, type ServerResponse } 
 import type { AddressInfo } from "node:net"
 import { extname, join } from "node:path"
 import { parseArgs } from "node:util"
+import { nameInstance } from "../src/lib/names.ts"
 import type { Caller, Decisions, Explanation, OutputLine, OutputPage, Project, Round } from "../src/api/types.ts"
 import { METRICS, sample, series } from "./metrics.ts"
 import { Playground } from "./playground.ts"
@@ -286,7 +287,7 @@ export class MockServer {
       isWithin(one.at, params) &&
       one.text.includes(params.get("grep") ?? "") &&
       one.instance.includes(`/${params.get("process") ?? ""}`) &&
-      one.instance.endsWith(params.get("instance") ?? "")
+      [one.instance, nameInstance(one.instance)].some((name) => name.endsWith(params.get("instance") ?? ""))
     const [found, last] = [lines.filter(matches).sort((a, b) => a.at - b.at), Number(params.get("last"))]
     return {
       lines: found.slice(-last),

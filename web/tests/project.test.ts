@@ -263,3 +263,37 @@ test("a drain names the volumes that stay, and a removed project leaves the list
   await page.getByRole("link", { name: "site" }).waitFor()
   assert.doesNotMatch(await page.getByRole("main").innerText(), /shop|Projects/)
 })
+
+test("a stopped service shows on the first page", async (t) => {
+  const { page, world } = await visit(t, "/", PROJECT)
+  await page.getByRole("heading", { name: "The cluster is healthy." }).waitFor()
+  world.manualCounts.set("shop/web", 0)
+  await page.getByRole("heading", { name: "Services are stopped in shop." }).waitFor()
+  await page.getByRole("region", { name: "Projects" }).getByText("stopped: web").waitFor()
+})
+
+test("a dialog names what a rollback takes away, and a volume that a second instance would write to", async (t) => {
+  const { page } = await visit(t, "/project?name=shop&service=db", PROJECT)
+  const dialog = page.getByRole("dialog")
+  for (const [button, text] of [
+    ["Roll back to the release v1", /shop.example.com is no longer served\s*seed is removed/],
+    ["Scale db up", /Two instances would write to data/],
+  ] as const) {
+    await page.getByRole("button", { name: button }).click()
+    await dialog.getByText(text).waitFor()
+    await dialog.getByRole("button", { name: "Cancel" }).click()
+  }
+})
+
+test("a link to the volumes opens at them, with the cluster's advice on backups", async (t) => {
+  const { page, server } = await visit(t, null, PROJECT, {}, { viewport: { width: 1280, height: 600 } })
+  const backup_advice = "no backup until you run `manor backup enable`"
+  await page.route("**/v1/projects/shop", async (route) => {
+    const response = await route.fetch({ headers: {} })
+    await route.fulfill({ json: { ...(await response.json()), backup_advice } })
+  })
+  await page.goto(`${server.url}/project?name=shop#volumes`)
+  await page.getByText("These volumes have no backup until you run manor backup enable.").waitFor()
+  await page.waitForFunction(() => document.getElementById("volumes")!.getBoundingClientRect().top < innerHeight)
+  await page.unrouteAll({ behavior: "ignoreErrors" })
+})

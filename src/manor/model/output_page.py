@@ -36,6 +36,7 @@ class OutputLine(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         at: ms since 1970.
         context: the line does not match `grep` but is near one that does.
+        follows_gap: lines were left out between the last match's context and this line.
         partial: the instance's next line continues this one, which is very long or has no newline yet.
     """
 
@@ -44,6 +45,7 @@ class OutputLine(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str
     context: bool = False
     partial: bool = False
+    follows_gap: bool = False
 
     @property
     def shown(self) -> str:
@@ -107,7 +109,7 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         name = instance.partition("/")[2]
         if self.is_service and name.rpartition(".")[0] == self.process and re.search(f"{ENTRY_SUFFIX}$", self.process):
             return False
-        if self.instance not in ("", instance, name):
+        if self.instance not in ("", instance, name, name_instance(name)):
             return False
         if not self.is_service and self.process == name_instance(name):
             return True
@@ -132,6 +134,8 @@ class LineFilter:
         self._after = 0
         self._unfinished = ""  # the previous piece of this line: a match may span both
         self._in_match = False
+        # This counts the lines since the last one that was returned, if there is one.
+        self._held: int | None = None
 
     def feed(self, line: OutputLine) -> list[OutputLine]:
         """Return the lines to show now that this one has been read."""
@@ -144,9 +148,14 @@ class LineFilter:
             before = list(self._before)[-query.context :] if query.context else []
             self._before.clear()
             self._after, self._in_match = query.context, line.partial
-            return [*(msgspec.structs.replace(earlier, context=True) for earlier in before), *pieces]
+            first, *rest = *(msgspec.structs.replace(earlier, context=True) for earlier in before), *pieces
+            follows_gap = bool(query.context) and (self._held or 0) > len(rest)
+            self._held = 0
+            return [msgspec.structs.replace(first, follows_gap=follows_gap), *rest]
         if self._after:
             self._after -= 1
             return [msgspec.structs.replace(line, context=True)]
         self._before.append(line)
+        if self._held is not None:
+            self._held += 1
         return []

@@ -109,6 +109,8 @@ def test_they_are_listed_after_a_change_and_in_a_dry_run(shop):
     page = describe_project("shop", shop.cluster.view(), (), {}, shop.release.spec)
     effects = [guarantee.effect for guarantee in page.guarantees]
     assert effects == [Effect.PAUSE, Effect.REPORTED, Effect.DOWN]
+    assert "manor backup enable" in page.backup_advice
+    assert (len(page.written_volumes["web"]), page.stopped) == (1, [])
 
 
 def test_more_nodes_are_a_change_even_if_everything_stays_on_one(shop):

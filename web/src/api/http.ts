@@ -1,4 +1,5 @@
 /** HTTP requests to the agent that served this page. */
+import { noteDate } from "./clock.ts"
 
 export class RequestError extends Error {
   /** The HTTP status, or 0 if there was no response. */
@@ -42,12 +43,14 @@ export async function request(path: string, options: RequestInit = {}): Promise<
   const headers = new Headers(options.headers)
   if (token !== null) headers.set("Authorization", `Bearer ${token}`)
   const signal = options.signal ?? AbortSignal.timeout(TIMEOUT_MS)
+  const sentAt = Date.now()
   let response: Response
   try {
     response = await fetch(path, { cache: "no-store", ...options, headers, signal })
   } catch {
     throw new RequestError(0, signal.aborted ? "the request timed out" : "the connection failed")
   }
+  noteDate(response.headers.get("Date"), sentAt)
   if (response.ok || response.status === 304) return response
   throw new RequestError(response.status, await errorText(response))
 }

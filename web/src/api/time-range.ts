@@ -1,4 +1,5 @@
 /** The time range of a page, kept in its URL: `span=15 min`, or `from` and `to` as ISO 8601 times with a zone. */
+import { clusterNow } from "./clock.ts"
 
 /** Milliseconds. Either the last `span`, or fixed ends; a missing end is open. */
 export type TimeRange = { span?: number; from?: number; to?: number }
@@ -32,14 +33,14 @@ export function rangeParams({ from, to }: TimeRange) {
   return { from: iso(from), to: iso(to), span: null }
 }
 
-export const bounds = ({ span, from, to }: TimeRange) => ({ since: span ? Date.now() - span : from, until: to })
+export const bounds = ({ span, from, to }: TimeRange) => ({ since: span ? clusterNow() - span : from, until: to })
 
 /** Selects the minute that contains a time. */
 export const minuteParams = (at: number) => ({ at: rangeParams({ from: at - (at % MINUTE_MS) }).from })
 
 /** Both ends of a graph's range. */
 export function resolve(range: TimeRange): { from: number; to: number } {
-  const to = range.to ?? Date.now()
+  const to = range.to ?? clusterNow()
   return { from: range.from ?? to - (range.span ?? SPANS["1 h"]), to }
 }
 

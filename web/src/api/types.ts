@@ -656,6 +656,7 @@ export type OutputLine = {
   text: string
   context?: boolean
   partial?: boolean
+  follows_gap?: boolean
 }
 
 export type OutputPage = {
@@ -736,12 +737,15 @@ export type Progress = {
 export type Project = {
   endpoints: Array<Endpoint>
   replacing: Record<string, string>
+  stopped?: Array<string>
   role: RoleInfo
   services: Array<ServiceStatus>
   images: Record<string, ImageSource>
   volumes: Array<VolumeInfo>
   releases: Array<ReleaseInfo>
   guarantees?: Array<Guarantee>
+  backup_advice?: string | null
+  written_volumes?: Record<string, Array<string>>
 }
 
 export type ProjectEnv = {
@@ -752,6 +756,7 @@ export type ProjectEnv = {
 export type ProjectSummary = {
   endpoints: Array<Endpoint>
   replacing: Record<string, string>
+  stopped?: Array<string>
 }
 
 export type Protection = {
@@ -782,6 +787,7 @@ export type ReleaseInfo = {
   verdict?: Verdict | null
   follows?: string | null
   changes?: Array<ServiceChange> | null
+  rollback_effects?: Array<string>
 }
 
 export type Replay = {
@@ -946,6 +952,7 @@ export type ShippedUpdate = {
   at: number
   databases?: Array<string>
   conflicts?: Array<string>
+  blocked?: Array<string>
   unlisted?: number
   missed?: Array<string>
   replaced_dir?: string | null

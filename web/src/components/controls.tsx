@@ -1,4 +1,5 @@
 /** Filter controls whose state is in the URL, so that every view can be shared as a link. */
+import { clusterNow } from "../api/clock.ts"
 import { useEffect, useState } from "preact/hooks"
 import { setParams } from "../lib/router.ts"
 import { rangeParams, SPANS, type Span, type TimeRange } from "../api/time-range.ts"
@@ -52,7 +53,7 @@ export function TimeRangePicker({ range, unlimited }: { range: TimeRange; unlimi
     : ["5 min", "15 min", "1 h", "6 h", "24 h", "7 d", "14 d"]
   const isFixed = Boolean(range.from || range.to)
   const freeze = () => {
-    const to = Math.ceil(Date.now() / 1000) * 1000
+    const to = Math.ceil(clusterNow() / 1000) * 1000
     if (!isFixed) setParams(rangeParams({ from: to - (range.span ?? SPANS["1 h"]), to }), "push")
   }
   return (

@@ -2,7 +2,7 @@
 import { render, type ComponentChildren } from "preact"
 import { useLayoutEffect, useRef, useState } from "preact/hooks"
 import { refreshAll, useData } from "../api/polling.ts"
-import { act, status, whoami, type Action } from "../api/verwalter.ts"
+import { act, project, status, whoami, type Action } from "../api/verwalter.ts"
 import { commandOf, forCluster, mayActOn } from "../lib/commands.ts"
 import { useProjects } from "./projects.tsx"
 import { Prose } from "./prose.tsx"
@@ -70,6 +70,9 @@ function Dialog({ action, title, text, confirm, warning, danger, close }: Confir
           </p>
         )}
         <p>{text}</p>
+        {action.action === "rollback" && projects?.has(action.role) && (
+          <RollbackEffects name={action.role} version={action.version} />
+        )}
         {command && (
           <div>
             <p class="small soft">The same in a terminal</p>
@@ -108,6 +111,19 @@ function Dialog({ action, title, text, confirm, warning, danger, close }: Confir
         </div>
       </form>
     </dialog>
+  )
+}
+
+/** What a project loses and gets by returning to a release. */
+function RollbackEffects({ name, version }: { name: string; version: string }) {
+  const effects = useData(project(name))?.releases.find((one) => one.version === version)?.rollback_effects
+  if (!effects?.length) return null
+  return (
+    <ul aria-label="Changes">
+      {effects.map((effect) => (
+        <li key={effect}>{effect}</li>
+      ))}
+    </ul>
   )
 }
 

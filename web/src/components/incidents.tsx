@@ -1,4 +1,5 @@
 /** The periods in which a project's requests failed, each with its release. */
+import { clusterNow } from "../api/clock.ts"
 import { useState } from "preact/hooks"
 import { useLive } from "../api/polling.ts"
 import * as traffic from "../lib/traffic.ts"
@@ -76,13 +77,13 @@ function IncidentRow({ name, releases, incident }: Props & { incident: Incident 
   const served = useLive(traffic.served(name, incident))
   const release = served.data && mostFailing(releases, served.data, incident)
   const ranFor = release && unsuspectedFor(release, incident)
-  const now = Math.ceil(Date.now() / MINUTE_MS) * MINUTE_MS
+  const now = Math.ceil(clusterNow() / MINUTE_MS) * MINUTE_MS
   const zoomed = rangeParams({ from: from - ZOOM_MARGIN_MS, to: Math.min(to + ZOOM_MARGIN_MS, now) })
   return (
     <li>
       <div>
         <strong>
-          {minuteTime(from)} to {to > Date.now() ? "now" : minuteTime(to, from)}
+          {minuteTime(from)} to {to > clusterNow() ? "now" : minuteTime(to, from)}
         </strong>
         <div>
           <a href={linkHere({ ...zoomed, ...minuteParams(peak) })}>Graphs and logs</a>

@@ -1,4 +1,6 @@
 /** A table of instances: state, resource usage, restarts, and a link to the logs of each. */
+import { nameInstance } from "../lib/names.ts"
+import { clusterNow } from "../api/clock.ts"
 import { instant } from "../api/cantal.ts"
 import { useData } from "../api/polling.ts"
 import { isKind, toneOf, type Instance } from "../lib/cluster.ts"
@@ -57,13 +59,13 @@ export function InstanceTable({ instances, of, why }: Props) {
             .toSorted((a, b) => load(b) - load(a))
             .slice(0, count)
             .map((one) => {
-              const [key, shortName] = [keyOf(one), one.name.split("/").at(-1)]
+              const [key, shortName] = [keyOf(one), nameInstance(one.name).split("/").at(-1)]
               const memory = usage.Memory.get(key)
               return (
                 <tr key={key}>
                   <td class="nowrap">
                     <i class="swatch" style={`--role:${instanceColour(one)}`} />
-                    {of === "node" ? <a href={linkTo(one.role)}>{one.name}</a> : shortName}
+                    {of === "node" ? <a href={linkTo(one.role)}>{nameInstance(one.name)}</a> : shortName}
                   </td>
                   {of === "role" && (
                     <td>
@@ -109,7 +111,7 @@ function State({ of: instance }: { of: Instance }) {
         {isLooping ? "crash loop" : stateLabel(instance)}
       </span>
       {instance.between_crashes && <span class="soft">, up at the moment</span>}
-      {since !== null && !isLooping && <span class="soft"> for {duration(Date.now() - since)}</span>}
+      {since !== null && !isLooping && <span class="soft"> for {duration(clusterNow() - since)}</span>}
       {error !== null && (
         <div class={`small ${toneOf(problem) || "soft"}`}>
           {state === "ready" && "last restart: "}

@@ -1,10 +1,11 @@
 /** A role's output from all nodes, following new lines. It says whenever lines are missing. */
 import type { VNode } from "preact"
-import { useEffect, useRef, useState } from "preact/hooks"
+import { useEffect, useMemo, useRef, useState } from "preact/hooks"
 import type { Resource } from "../api/http.ts"
 import { useLive } from "../api/polling.ts"
 import { listed, plural, time } from "../lib/format.ts"
-import { LogFollower, readable, SERVER_ERRORS, type Log, type LogLine, type LogQuery } from "../lib/logs.ts"
+import { LogFollower, readable, searchTextOf, SERVER_ERRORS, splitAt } from "../lib/logs.ts"
+import type { Log, LogLine, LogQuery } from "../lib/logs.ts"
 import { nameInstance, withInstanceName } from "../lib/names.ts"
 import { link } from "../lib/router.ts"
 import { rangeParams } from "../api/time-range.ts"
@@ -15,21 +16,27 @@ const LINE_CHARACTERS_MAX = 2000
 const ROWS_WHILE_FOLLOWING = 120 // layout costs per row; scrolling up renders the rest
 const POLL_MS_PER_NODE = 30
 const CONTEXT_MS = 5000
+export const CONTEXT_LINES = 100
 
+let views = 0
+
+/** No two views share one: a node forgets the position of a reader that has gone away. */
 function logResource(query: LogQuery): Resource<Log> {
   const follower = new LogFollower(query)
   const every = Math.max(1000, Math.min(4000, query.nodes.length * POLL_MS_PER_NODE))
-  return { key: `log ${JSON.stringify(query)}`, label: "logs", every, load: (_before, stop) => follower.poll(stop) }
+  return { key: `log ${++views}`, label: "logs", every, load: (_before, stop) => follower.poll(stop) }
 }
 
 /** `rows` is the height in lines. */
 export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
-  const live = useLive(query.nodes.length === 0 ? null : logResource(query))
+  const live = useLive(useMemo(() => (query.nodes.length === 0 ? null : logResource(query)), [JSON.stringify(query)]))
   const place = useRef<HTMLDivElement>(null)
-  const [follows, setFollows] = useState(true)
+  const [follows, setFollows] = useState(query.at === undefined)
   useEffect(() => {
     if (follows && place.current !== null) place.current.scrollTop = place.current.scrollHeight
   }, [follows, live.data])
+  const chosen = live.data?.lines.find((line) => isChosen(query, line))
+  useEffect(() => place.current?.querySelector("[aria-current]")?.scrollIntoView({ block: "center" }), [chosen])
   if (query.nodes.length === 0) return <p class="quiet">It has not run on any node.</p>
   const scrolled = (event: Event) => {
     const { scrollTop, clientHeight, scrollHeight } = event.target as HTMLElement
@@ -37,7 +44,7 @@ export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
   }
   return (
     <Async of={live}>
-      {({ lines, warnings, truncated, pending }) => (
+      {({ lines, warnings, truncated, pending, failed }) => (
         <>
           {[...Map.groupBy(Object.keys(warnings), (node) => warnings[node])].map(([reason, nodes]) => (
             <p key={reason} class="small warning">
@@ -54,8 +61,10 @@ export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
             aria-live="off"
             style={`--lines:${rows}`}
           >
-            {lines.length === 0 && <p class="soft">{pending > 0 ? "Searching …" : emptyText(query)}</p>}
-            {lines.slice(follows ? -ROWS_WHILE_FOLLOWING : 0).map((line) => renderLine(query, line))}
+            {lines.length === 0 && <p class="soft">{pending > 0 ? "Searching …" : emptyText(query, failed)}</p>}
+            {lines
+              .slice(follows ? -ROWS_WHILE_FOLLOWING : 0)
+              .map((line) => [line.follows_gap && <hr key={`before ${line.number}`} />, renderLine(query, line)])}
           </div>
           <p class="small soft">
             {plural(lines.length, "line")} from {plural(query.nodes.length - pending, "node")}
@@ -69,7 +78,10 @@ export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
   )
 }
 
-function emptyText({ text, access }: LogQuery): string {
+const isChosen = ({ at }: LogQuery, line: LogLine) => line.at === at && !line.context
+
+function emptyText({ text, access, nodes }: LogQuery, failed: number): string {
+  if (failed > 0) return failed === nodes.length ? "The logs could not be read." : "The other nodes have no such line."
   if (access && text === SERVER_ERRORS) return "No server errors."
   if (text) return `No line contains “${text}”.`
   return access ? "No requests." : "No output."
@@ -78,7 +90,8 @@ function emptyText({ text, access }: LogQuery): string {
 /** A line never changes, and Preact skips a node that it has seen before. */
 const rendered = new WeakMap<LogLine, VNode>()
 
-function renderLine({ role, access }: LogQuery, line: LogLine): VNode {
+function renderLine(query: LogQuery, line: LogLine): VNode {
+  const { role, access } = query
   if (!rendered.has(line)) {
     const { at, node } = line
     const text = access ? line.text.replace(/^\d{4}-\S+ /, "") : withInstanceName(line) // the time has a column of its own
@@ -88,11 +101,18 @@ function renderLine({ role, access }: LogQuery, line: LogLine): VNode {
       node,
       ...(access ? { of: "access" } : { instance }),
       ...rangeParams({ from: at - CONTEXT_MS, to: at + CONTEXT_MS }),
+      text: searchTextOf(line.text),
+      context: CONTEXT_LINES,
+      at,
     })
     const cut = text.length - LINE_CHARACTERS_MAX
     rendered.set(
       line,
-      <p key={line.number} class={line.context ? "context" : undefined}>
+      <p
+        key={line.number}
+        class={line.context ? "context" : undefined}
+        aria-current={isChosen(query, line) || undefined}
+      >
         <a href={around} title="Show the lines around this one">
           <time>{time(at)}</time>
         </a>
@@ -102,8 +122,10 @@ function renderLine({ role, access }: LogQuery, line: LogLine): VNode {
           title={`${line.instance} on ${node}`}
         >{`${nameInstance(instance)} ${node}`}</span>
         <span>
-          {readable(text.slice(0, LINE_CHARACTERS_MAX)) +
-            (cut > 0 ? ` … (${cut} more characters in the download)` : "")}
+          {splitAt(readable(text.slice(0, LINE_CHARACTERS_MAX)), query.text).map((part, index) =>
+            index % 2 ? <mark>{part}</mark> : part,
+          )}
+          {cut > 0 && ` … (${cut} more characters in the download)`}
         </span>
       </p>,
     )

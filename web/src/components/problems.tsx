@@ -1,7 +1,9 @@
 /** The health headline and the list of problems. Both show `/v1/problems` and nothing else. */
 import { useMemo, useState } from "preact/hooks"
 import { useData, useLive, useNow } from "../api/polling.ts"
-import type { Problem, RoleInfo } from "../api/types.ts"
+import { rangeParams } from "../api/time-range.ts"
+import { nameService } from "../lib/names.ts"
+import type { FailedVersion, Problem, RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { groupProblems, headlineOf, isFailing, isKind, keyOf, withProblems, type Instance } from "../lib/cluster.ts"
 import { duration } from "../lib/format.ts"
@@ -9,10 +11,12 @@ import { SERVER_ERRORS } from "../lib/logs.ts"
 import { link } from "../lib/router.ts"
 import { Command } from "./dialog.tsx"
 import { assignRoleColours, colourOf } from "./instance-blocks.tsx"
-import { useRoleLink } from "./projects.tsx"
+import { useProjects, useRoleLink } from "./projects.tsx"
 import { Prose } from "./prose.tsx"
 import { RollbackButton } from "./role-actions.tsx"
 
+/** A failed instance may take this long to write its last lines. */
+const LAST_OUTPUT_MS = 2000
 const FRESH_MS = 8000
 const SHOWN_AT_FIRST = 8
 const NONE: Problem[] = []
@@ -37,8 +41,9 @@ export function useInstances(): Instance[] | undefined {
 export function Headline() {
   const { data, error, at = 0 } = useLive(api.problems())
   const isFresh = useNow() - at < FRESH_MS
+  const stopped = [...(useProjects() ?? [])].filter(([, project]) => project.stopped?.length).map(([name]) => name)
   if (error !== undefined) return <h1>Health is unknown.</h1>
-  return data && isFresh ? <h1>{headlineOf(data.problems)}</h1> : <h1 class="soft">Checking health …</h1>
+  return data && isFresh ? <h1>{headlineOf(data.problems, stopped)}</h1> : <h1 class="soft">Checking health …</h1>
 }
 
 export function RoleSwatch({ name }: { name: string }) {
@@ -128,7 +133,8 @@ function Remedy({ problem: { remedy, command } }: { problem: Problem }) {
 }
 
 function LogsLink({ problem }: { problem: Problem }) {
-  const logs = logsOf(problem)
+  const roles = useData(isKind(problem, "update_rolled_back") ? api.roles() : null)
+  const logs = logsOf(problem, roles?.[problem.role ?? ""]?.failed_versions[problem.subject ?? ""])
   return logs === null ? null : <a href={logs}>Show logs</a>
 }
 
@@ -140,11 +146,15 @@ export function RoleProblems({ name, instances }: { name: string; instances: Ins
   return <ProblemList only={(problem) => problem.role === name || isOfHost(problem)} />
 }
 
-function logsOf(problem: Problem): string | null {
+function logsOf(problem: Problem, failure: FailedVersion | undefined): string | null {
   const [role, node] = [problem.role, problem.nodes[0] ?? ""]
   if (isKind(problem, "render_failed")) return link("logs", { role, node, of: "deployments" })
   if (isKind(problem, "requests_failing")) return link("logs", { role, of: "access", text: SERVER_ERRORS })
   if (isKind(problem, "job_failed")) return link("logs", { role, node, instance: `cmd.${problem.subject}` })
-  if (!isKind(problem, "crash_loop", "not_ready", "update_rolled_back", "update_stuck", "release_worse")) return null
+  if (isKind(problem, "update_rolled_back")) {
+    const service = failure?.entries?.[0] && nameService(failure.entries[0])
+    return link("logs", { role, service, ...rangeParams({ to: problem.since + LAST_OUTPUT_MS }) })
+  }
+  if (!isKind(problem, "crash_loop", "not_ready", "update_stuck", "release_worse")) return null
   return link("logs", { role, node, instance: problem.instances[node]?.[0]?.split("/").at(-1) })
 }

@@ -29,6 +29,7 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
           <tbody>
             {shown.map((release) => {
               const { version, origin } = release
+              const endedAt = release.periods?.at(-1)?.until
               return (
                 <tr key={version}>
                   <td class="breaks">
@@ -44,6 +45,7 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
                   <td class="rare">{origin?.deployer ?? "–"}</td>
                   <td>
                     <Result release={release} />
+                    {release.result === "rolled back" && endedAt && <span class="soft"> {time(endedAt)}</span>}
                     {release.verdict && <WatchVerdict verdict={release.verdict} result={release.result} />}
                     <Rehearsal release={release} />
                   </td>

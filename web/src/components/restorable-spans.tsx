@@ -1,4 +1,5 @@
 /** The moments that a project's continuous backups can restore, with their gaps and the releases among them. */
+import { clusterNow } from "../api/clock.ts"
 import type { Project, VolumeInfo } from "../api/types.ts"
 import { duration, time } from "../lib/format.ts"
 
@@ -30,7 +31,7 @@ export function RestorableSpans({ name, project }: { name: string; project: Proj
   const beginnings = project.volumes.flatMap(({ spans = [] }) => spans.map((span) => span.since))
   if (beginnings.length === 0) return null
   const first = Math.min(...beginnings)
-  const now = Math.max(Date.now(), ...beginnings) + 1
+  const now = Math.max(clusterNow(), ...beginnings) + 1
   const share = (ms: number) => (100 * Math.min(ms, now - first)) / (now - first)
   const place: Place = (since, until) => `left:${share(since - first)}%;width:${share((until ?? now) - since)}%`
   const releases = project.releases

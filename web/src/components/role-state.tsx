@@ -33,7 +33,7 @@ export function RolloutProgress({ name, role: { update, wanted }, instances }: P
         <i style={`width:${percent}%`} />
       </div>
       <p class="small">
-        {from === to && !reverses ? "Restarting" : `${verb} from ${from} to ${to}`}
+        {from !== to ? `${verb} from ${from} to ${to}` : reverses ? "Undoing the restart" : "Restarting"}
         {phase}: {text}
         <span class="soft">
           {update.step && !project && `; step: ${update.step}`}

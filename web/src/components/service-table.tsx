@@ -3,7 +3,7 @@ import { useLive } from "../api/polling.ts"
 import type { ImageSource, JobInfo, Project, ServiceStatus } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { naturally, withFailingRequests, type Instance } from "../lib/cluster.ts"
-import { plural, time } from "../lib/format.ts"
+import { listed, plural, time } from "../lib/format.ts"
 import { link, setParams } from "../lib/router.ts"
 import { LoadError } from "./async.tsx"
 import { ActionButton } from "./dialog.tsx"
@@ -60,6 +60,7 @@ export function ServiceTable({ project, instances, open }: Props) {
                       <Details
                         status={status}
                         instances={instances.filter((one) => one.daemon === status.service)}
+                        written={project.written_volumes?.[status.service] ?? []}
                         isUpdating={project.role.update !== null}
                       />
                     </td>
@@ -155,9 +156,9 @@ function NodeLinks({ names }: { names: string[] }) {
   return <>{nodes.map((name, index) => [index > 0 && ", ", <a href={link("node", { name })}>{name}</a>])}</>
 }
 
-type DetailsProps = { status: ServiceStatus; instances: Instance[]; isUpdating: boolean }
+type DetailsProps = { status: ServiceStatus; instances: Instance[]; written: string[]; isUpdating: boolean }
 
-function Details({ status, instances, isUpdating }: DetailsProps) {
+function Details({ status, instances, written, isUpdating }: DetailsProps) {
   const { project, service } = status
   const explanation = useLive(api.explain(project))
   const { daemons = {}, missing = [] } = explanation.data ?? {}
@@ -172,7 +173,12 @@ function Details({ status, instances, isUpdating }: DetailsProps) {
             {plural(explained.wanted, "instance")} wanted <span class="soft">({explained.why})</span>
           </p>
           <div class="row">
-            <Scale status={status} count={explained.per_node ?? explained.wanted} isGlobal={"per_node" in explained} />
+            <Scale
+              status={status}
+              count={status.manual_count ?? explained.per_node ?? explained.wanted}
+              written={written}
+              isGlobal={"per_node" in explained}
+            />
             {instances.length > 0 && !isUpdating && (
               <ActionButton
                 action={{ role: project, action: "restart", daemon: service }}
@@ -192,14 +198,20 @@ function Details({ status, instances, isUpdating }: DetailsProps) {
   )
 }
 
-/** For a global service, `count` is that of each node. */
-function Scale({ status, count, isGlobal }: { status: ServiceStatus; count: number; isGlobal: boolean }) {
+type ScaleProps = { status: ServiceStatus; count: number; written: string[]; isGlobal: boolean }
+
+/** For a global service, `count` is that of each node. `written` are the volumes that it writes to. */
+function Scale({ status, count, written, isGlobal }: ScaleProps) {
   const { project, service, manual_count } = status
   const action = (count: number | "auto") => ({ role: project, action: "scale" as const, daemon: service, count })
   const scaleTo = (wanted: number) => ({
     action: action(wanted),
     title: `Scale ${service} from ${count} to ${wanted}${isGlobal ? " on each node" : ""}?`,
     text: "This overrides the Compose file and autoscaling, also in later deployments.",
+    warning:
+      count === 1 && wanted > 1 && written.length > 0
+        ? `Two instances would write to ${listed(written)}. Scale only if ${service} can share its files.`
+        : undefined,
     confirm: "Scale",
   })
   if (manual_count === 0)

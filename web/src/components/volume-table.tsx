@@ -1,4 +1,6 @@
 /** A project's named volumes, as `manor volumes` lists them. */
+import { Prose } from "./prose.tsx"
+import { clusterNow } from "../api/clock.ts"
 import { useData, useLive } from "../api/polling.ts"
 import type { Project, VolumeInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
@@ -7,7 +9,7 @@ import { link } from "../lib/router.ts"
 
 export const withoutProject = (text: string) => text.slice(text.indexOf("/") + 1)
 
-export function VolumeTable({ name, project: { volumes, role } }: { name: string; project: Project }) {
+export function VolumeTable({ name, project: { volumes, role, backup_advice } }: { name: string; project: Project }) {
   if (volumes.length === 0) return null
   return (
     <section aria-labelledby="volumes">
@@ -55,6 +57,11 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
           </tbody>
         </table>
       </div>
+      {backup_advice && (
+        <p class="warning">
+          <Prose text={`These volumes have ${backup_advice}.`} />
+        </p>
+      )}
       <p class="small soft">
         To save, load or move one, see <code class="nowrap">manor volumes --help</code>.
       </p>
@@ -122,7 +129,7 @@ function NextBackups({ volume, stored }: { volume: VolumeInfo; stored?: number |
         <div>
           {time(offSite)}
           <RepositoryPlace volume={volume} />
-          {offSite < Date.now() && <span class="soft">, due</span>}
+          {offSite < clusterNow() && <span class="soft">, due</span>}
         </div>
       )}
       {stored && (

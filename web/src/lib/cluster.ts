@@ -1,6 +1,6 @@
 /** Presentation of the server's problems, roles and instances. Nothing here decides what is a problem. */
 import type { InstanceInfo, Kind, Problem, ProblemKey, ProjectSummary, RoleInfo, ServiceStatus } from "../api/types.ts"
-import { plural } from "./format.ts"
+import { listed, plural } from "./format.ts"
 
 export const naturally = new Intl.Collator("en", { numeric: true }).compare
 
@@ -15,7 +15,8 @@ export function groupProblems(problems: Problem[]): { lead: Problem; parts: Prob
   return (byLead.get(null) ?? []).map((lead) => ({ lead, parts: byLead.get(keyOf(lead)) ?? [] }))
 }
 
-export function headlineOf(problems: Problem[]): string {
+export function headlineOf(problems: Problem[], stoppedIn: string[] = []): string {
+  if (problems.length === 0 && stoppedIn.length > 0) return `Services are stopped in ${listed(stoppedIn)}.`
   if (problems.length === 0) return "The cluster is healthy."
   if (problems.every((one) => isKind(one, "data_missing"))) return "Health is partly unknown."
   const groups = groupProblems(problems)

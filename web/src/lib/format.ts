@@ -1,4 +1,5 @@
 /** Formats numbers, durations and times: three significant digits, and always a unit. */
+import { clusterNow } from "../api/clock.ts"
 
 /** 0.0123 -> "0.012", 3.456 -> "3.46", 1234 -> "1234" */
 export function short(value: number): string {
@@ -51,13 +52,13 @@ const CLOCK = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-dig
 const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" })
 
 /** "09:15:02", with the day where it is not today's. */
-export function time(ms: number, now = Date.now()): string {
+export function time(ms: number, now = clusterNow()): string {
   const day = DAY.format(ms)
   return day === DAY.format(now) ? CLOCK.format(ms) : `${day} ${CLOCK.format(ms)}`
 }
 
 /** The same without seconds. */
-export const minuteTime = (ms: number, now = Date.now()): string => time(ms, now).slice(0, -3)
+export const minuteTime = (ms: number, now = clusterNow()): string => time(ms, now).slice(0, -3)
 
 /** A tick of a time axis whose ticks are `step` seconds apart. Midnight is named by its day. */
 export function tickLabel(ms: number, step: number): string {

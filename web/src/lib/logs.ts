@@ -12,6 +12,8 @@ export type LogQuery = {
   instance?: string
   text?: string
   context?: number
+  /** The matching line at this time is marked, and shown instead of the end. */
+  at?: number
   access?: boolean // the ingress's access log instead of the output
 }
 
@@ -23,11 +25,18 @@ const readerOf = (query: LogQuery) => (query.access ? accessLog : output)
 /** `number` counts lines in order of arrival. */
 export type LogLine = OutputLine & { node: string; number: number }
 
-/** `pending` counts nodes that have not finished searching; `warnings` are by node. */
-export type Log = { lines: LogLine[]; warnings: Record<string, string>; truncated: boolean; pending: number }
+/** `pending` counts nodes that have not finished searching, and `failed` those that cannot; `warnings` are by node. */
+export type Log = {
+  lines: LogLine[]
+  warnings: Record<string, string>
+  truncated: boolean
+  pending: number
+  failed: number
+}
 
 const LINES_KEPT = 1000
 const DOWNLOAD_LINES_MAX = 500_000
+const SEARCH_CHARACTERS_MAX = 200
 const CONCURRENCY = 3 // of a browser's six connections, so that health is still polled
 const ROUND_MS = 2000 // nodes that were not reached by then are first in the next round
 const NODE_TIMEOUT_MS = 7000
@@ -61,7 +70,7 @@ export class LogFollower {
   private readonly errors = new Map<string, string>()
   private queue: string[] = []
   private count = 0
-  private log: Log = { lines: [], warnings: {}, truncated: false, pending: 0 }
+  private log: Log = { lines: [], warnings: {}, truncated: false, pending: 0, failed: 0 }
 
   constructor(query: LogQuery) {
     this.query = query
@@ -97,6 +106,7 @@ export class LogFollower {
       warnings: Object.fromEntries([...this.warnings, ...this.errors]),
       truncated: truncated || old.length + found.length > LINES_KEPT,
       pending: this.query.nodes.length - this.searched.size,
+      failed: this.errors.size,
     }
     if (found.length > 0 || JSON.stringify(state) !== JSON.stringify(before))
       this.log = { lines: [...old, ...found].sort((a, b) => a.at - b.at).slice(-LINES_KEPT), ...state }
@@ -104,11 +114,12 @@ export class LogFollower {
   }
 }
 
-/** All matching lines as text. Whatever is missing from it is named in its first lines. */
+/** All matching lines as text. Whatever is missing from it is named in its first lines. Throws if no node responds. */
 export async function exportLog(query: LogQuery): Promise<string> {
-  const params = { ...paramsOf(query), until: query.range.to ?? Date.now(), order: "oldest", last: 10_000 }
+  const params = { ...paramsOf(query), order: "oldest", last: 10_000 }
   const lines: { at: number; text: string }[] = []
   const notes = new Set<string>()
+  const errors: string[] = []
   const hasRoom = () => lines.length < DOWNLOAD_LINES_MAX
   await drain([...query.nodes], hasRoom, async (node) => {
     try {
@@ -120,13 +131,26 @@ export async function exportLog(query: LogQuery): Promise<string> {
         for (const warning of page.warnings ?? []) notes.add(`${node}: ${warning}`)
       } while (page.more && hasRoom())
     } catch (error) {
-      notes.add(`${node}: ${(error as Error).message}`)
+      errors.push(`${node}: ${(error as Error).message}`)
     }
   })
+  if (lines.length === 0 && errors.length > 0 && errors.length === query.nodes.length) throw new Error(errors[0])
   if (!hasRoom()) notes.add(`stopped after ${lines.length} lines; choose a shorter time range`)
-  const header = [...notes].map((note) => `# Incomplete: ${note}\n`)
+  const header = [...notes, ...errors].map((note) => `# Incomplete: ${note}\n`)
   return [...header, ...lines.sort((a, b) => a.at - b.at).map((line) => line.text)].join("")
 }
+
+/** The start of a line, as a text that a node finds it by. */
+export const searchTextOf = (line: string): string =>
+  readable(line)
+    .split(/[\u2400-\u2421\ufffd]/)[0]!
+    .slice(0, SEARCH_CHARACTERS_MAX)
+    .toWellFormed()
+    .replace(/\ufffd$/, "")
+
+/** Splits a text so that the parts with odd indexes are the occurrences of a word, in any case. */
+export const splitAt = (text: string, word: string | undefined): string[] =>
+  word ? text.split(new RegExp(`(${word.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i")) : [text]
 
 /** Strips terminal escape sequences and makes other control characters visible. */
 export function readable(text: string): string {

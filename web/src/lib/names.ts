@@ -8,6 +8,9 @@ export function nameInstance(instance: string): string {
   return instance.replace(/-[ab](?:-(\d+))?\.(\d+)$/, (_, portIndex, index) => `.${portIndex ?? index}`)
 }
 
+/** The service of a lithos entry, such as `shop/web-b` or `cmd.migrate`. */
+export const nameService = (entry: string): string => entry.replace(/^(.*\/)?(cmd\.)?|-[ab](-\d+)?$/g, "")
+
 /** A line's text, with that name in the marker of a start or an exit. */
 export const withInstanceName = ({ instance, text }: Pick<OutputLine, "instance" | "text">): string =>
   text.replace(

@@ -1,4 +1,5 @@
 /** A project's requests and server errors, as the ingress has counted them. */
+import { clusterNow } from "../api/clock.ts"
 import { ingressCount } from "./graph-queries.ts"
 import { ERROR_SHARE_MIN, type Interval, type Served } from "./incidents.ts"
 import { minutesOf, resolve, type TimeRange } from "../api/time-range.ts"
@@ -30,7 +31,7 @@ export function served(role: string, { from, to }: Interval): Resource<Served[]>
   return {
     key: `served ${JSON.stringify([role, from, to])}`,
     label: "errors by release",
-    every: to > Date.now() ? 5000 : 60_000,
+    every: to > clusterNow() ? 5000 : 60_000,
     timeout: QUEUED_TIMEOUT_MS,
     async load(_before, stop) {
       const step = (to - from) / 1000

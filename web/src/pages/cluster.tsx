@@ -9,7 +9,8 @@ import { Headline, ProblemList, RoleSwatch, useInstances, useLeader, useProblems
 import { SiteLink, useProjects, useRoleLink, type Projects } from "../components/projects.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
 import { isRemoved, labelOf, nodeLabelOf, newerVersion, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
-import { plural } from "../lib/format.ts"
+import { publicHost, urlOf } from "../lib/endpoints.ts"
+import { listed, plural } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 
 export function ClusterPage() {
@@ -72,6 +73,7 @@ function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Pro
   const byRole = Map.groupBy(instances ?? [], (one) => one.role)
   const worst = worstBy(useProblems(), ({ role, is_redundant }) => (role === null || is_redundant ? [] : [role]))
   const sorted = roles.toSorted(([a], [b]) => rankOf(worst.get(a)) - rankOf(worst.get(b)))
+  const host = publicHost(location.hostname, Object.values(useData(api.nodes()) ?? {}))
   if (sorted.length === 0)
     return (
       <p class="quiet">
@@ -82,7 +84,8 @@ function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Pro
     <ul class="roles">
       {sorted.map(([name, role]) => {
         const [own, problem] = [byRole.get(name) ?? [], worst.get(name)]
-        const site = projects.get(name)?.endpoints.find((endpoint) => endpoint.url)?.url
+        const { endpoints = [], stopped = [] } = projects.get(name) ?? {}
+        const site = endpoints.find(({ url }) => url)?.url ?? endpoints.map((one) => urlOf(one, host)).find(Boolean)
         return (
           <li key={name}>
             <span>
@@ -93,6 +96,7 @@ function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Pro
             <span class="mono">{role.version}</span>
             <span>
               {readyCount(role, own)}
+              {stopped.length > 0 && <small class="line warning">stopped: {listed(stopped)}</small>}
               {problem && <small class={`line ${toneOf(problem)}`}>{labelOf(problem)}</small>}
             </span>
             {instances && <Blocks instances={own} newer={newerVersion(role)} />}

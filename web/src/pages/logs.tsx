@@ -1,11 +1,13 @@
 /** The Logs page: search, follow and download the output of instances and jobs and the access log, or read a node's deployment logs. */
+import { nameInstance } from "../lib/names.ts"
 import { useState } from "preact/hooks"
 import { useData, useLive } from "../api/polling.ts"
 import type { RoleInfo } from "../api/types.ts"
 import { briefNodes, deploymentLog, deployments, instances, project, roles, whoami } from "../api/verwalter.ts"
 import { Async } from "../components/async.tsx"
 import { SearchField, Select, TimeRangePicker } from "../components/controls.tsx"
-import { LogView } from "../components/log-view.tsx"
+import { notice } from "../components/dialog.tsx"
+import { CONTEXT_LINES, LogView } from "../components/log-view.tsx"
 import { useProjects, useRoleNouns } from "../components/projects.tsx"
 import { isRemoved, naturally } from "../lib/cluster.ts"
 import { mayActOn } from "../lib/commands.ts"
@@ -54,7 +56,10 @@ function Logs({ roles, params, showsOutput, access }: Props) {
   // A limited token may be unable to read the logs of other projects.
   const role = params.get("role") ?? names.find((name) => mayActOn(caller, name)) ?? names[0] ?? Object.keys(roles)[0]!
   const isProject = useProjects()?.has(role)
-  const services = useData(isProject ? project(role) : null)?.services.map((one) => one.service)
+  const details = useData(isProject ? project(role) : null)
+  // The logs of a service outlast it.
+  const ofReleases = details?.releases.flatMap(({ changes }) => changes ?? []) ?? []
+  const services = [...new Set([...(details?.services ?? []), ...ofReleases].map((one) => one.service))]
   const range = parseRange(params)
   // Any node's ingress serves the role, and any node may have run it earlier.
   const allNodes = useData(access || isProject || Object.values(range).some(Boolean) ? briefNodes() : null)
@@ -69,13 +74,14 @@ function Logs({ roles, params, showsOutput, access }: Props) {
     instance: params.get("instance") ?? "",
     text: params.get("text") ?? "",
     context: Number(params.get("context")) || 0,
+    at: Number(params.get("at")) || undefined,
   }
   const isChosen = (service: string) => !query.service || service === query.service
   const running = (useData(instances()) ?? []).filter(
     (one) => one.role === role && (!node || one.node === node) && isChosen(one.daemon),
   )
   const sources = [
-    ...running.map((one) => one.name.split("/").at(-1)!).sort(naturally),
+    ...new Set(running.map((one) => nameInstance(one.name).split("/").at(-1)!).sort(naturally)),
     ...Object.keys(roles[role]?.jobs ?? {})
       .filter(isChosen)
       .map((command) => `cmd.${command}`),
@@ -94,7 +100,7 @@ function Logs({ roles, params, showsOutput, access }: Props) {
             label="Service"
             all="All services"
             value={query.service}
-            options={services ?? []}
+            options={services}
             choose={(service) => setParams({ service, instance: null })}
           />
         )}
@@ -122,7 +128,7 @@ function Logs({ roles, params, showsOutput, access }: Props) {
                 label="Context"
                 all="No context"
                 value={query.context ? `${query.context} lines around` : ""}
-                options={[3, 10, 30].map((count) => `${count} lines around`)}
+                options={[3, 10, 30, CONTEXT_LINES].map((count) => `${count} lines around`)}
                 choose={(text) => setParams({ context: parseInt(text) })}
               />
             )}
@@ -131,7 +137,9 @@ function Logs({ roles, params, showsOutput, access }: Props) {
           </>
         )}
       </div>
-      {showsOutput ? (
+      {!Object.hasOwn(roles, role) ? (
+        <p class="quiet">Nothing named “{role}” is deployed.</p>
+      ) : showsOutput ? (
         <LogView key={JSON.stringify(query)} query={query} rows={32} />
       ) : (
         <Deployments role={role} node={node} />
@@ -144,13 +152,15 @@ function Download({ query }: { query: LogQuery }) {
   const [busy, setBusy] = useState(false)
   const download = async () => {
     setBusy(true)
-    const href = URL.createObjectURL(new Blob([await exportLog(query)], { type: "text/plain" }))
+    const text = await exportLog(query).catch((error: Error) => notice(`Nothing was downloaded: ${error.message}.`))
+    setBusy(false)
+    if (text === undefined) return
+    const href = URL.createObjectURL(new Blob([text], { type: "text/plain" }))
     Object.assign(document.createElement("a"), {
       href,
       download: `${query.role}${query.access ? "-access" : ""}.log`,
     }).click()
     setTimeout(() => URL.revokeObjectURL(href), 60_000)
-    setBusy(false)
   }
   return (
     <button disabled={busy} onClick={download}>

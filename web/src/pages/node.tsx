@@ -1,4 +1,5 @@
 /** The node page: problems, drain and maintenance, instances, resource graphs and processes. */
+import { clusterNow } from "../api/clock.ts"
 import * as cantal from "../api/cantal.ts"
 import { useData, useLive } from "../api/polling.ts"
 import type { NodeInfo } from "../api/types.ts"
@@ -68,7 +69,7 @@ export function StandaloneNodePage({ params }: { params: URLSearchParams }) {
     <>
       <header>
         <h1>{name}</h1>
-        {name === own.name && <p class="soft">Up for {duration(Date.now() - own.boot_time)}</p>}
+        {name === own.name && <p class="soft">Up for {duration(clusterNow() - own.boot_time)}</p>}
         {dead.length > 0 && <p class="critical">{`${listed(dead)} ${dead.length === 1 ? "is" : "are"} down.`}</p>}
       </header>
       {peers.length > 0 && (

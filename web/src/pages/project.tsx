@@ -71,6 +71,8 @@ function Deployed({ name, params }: PageProps & { name: string }) {
   const instances = useInstances()?.filter((one) => one.role === name) ?? []
   const project = live.data
   const role = project?.role
+  // The browser has looked for the URL's section before it existed.
+  useEffect(() => document.getElementById(location.hash.slice(1))?.scrollIntoView(), [project !== undefined])
   const range = parseRange(params, "1 h")
   const minute = parseTime(params, "at")
   const graphs = { name, instances, range, minute }

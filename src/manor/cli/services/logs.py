@@ -361,7 +361,7 @@ def _describe_unknown(selection: ProjectSelection, agent: Client, name: str) -> 
 
 
 def _report_omissions(context: Context, nodes: Sequence[_NodeLog]) -> None:
-    """Warn of lines and services that are left out. Raises ManorError for a name that neither logs nor a release have."""
+    """Warn of lines and services that are left out. Raises ManorError for a service that does not exist."""
     project, query = nodes[0].source
     was_asked_for = query.per_instance and query.last != LINES_MAX  # by --tail, unless the limit has cut it
     truncated = [node.name for node in nodes if node.truncated]

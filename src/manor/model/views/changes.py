@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, Literal
 
 import msgspec
 
+from manor.model.ingress.routes import parse_domain, parse_published
 from manor.model.origin import origin_of
 from manor.model.project_section import PROJECT_KEY, read_project_section
 from manor.model.schedule import found_at
@@ -47,6 +49,31 @@ def list_changes(old: object, new: object) -> list[ServiceChange]:
             else:
                 changes.append(ServiceChange(service=name, kind="added" if name in after else "removed"))
     return changes
+
+
+def describe_return(current: object, earlier: object) -> list[str]:
+    """Return what going back to an earlier release changes, with the addresses and services that go first."""
+    lines = [f"{address} is no longer served" for address in sorted(_addresses(current) - _addresses(earlier))]
+    changes = sorted(list_changes(current, earlier), key=lambda change: change.kind != "removed")
+    # The details of an update are those of the earlier release's own deployment.
+    return [*lines, *(f"{change.service} is {change.kind}" for change in changes)]
+
+
+def _addresses(release: object) -> set[str]:
+    """Return the domains and published ports of a release."""
+    addresses = set()
+    for daemon in _section(release, "role", "daemons").values():
+        domains, routes, ports = (_list(found_at(daemon, key)) for key in ("domains", "routes", "publish"))
+        addresses.update(str(found_at(route, "domain")) for route in routes)
+        # A release that is malformed never ran.
+        with contextlib.suppress(ValueError):
+            addresses.update(str(parse_domain(str(text)).domain) for text in domains)
+            addresses.update(f"port {parse_published(str(text)).port}" for text in ports)
+    return addresses
+
+
+def _list(value: object) -> list[object]:
+    return value if isinstance(value, list) else []
 
 
 def _image_changes(name: str, old: object, new: object, new_values: Sequence[str]) -> Iterator[ServiceChange]:

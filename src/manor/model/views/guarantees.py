@@ -102,6 +102,10 @@ class ClusterFacts(Struct, frozen=True, kw_only=True):
         reports = [node.report.backups for node in self.nodes.values() if node.report and node.report.backups]
         return any(report.is_enabled or report.due for report in reports)
 
+    @property
+    def backup_advice(self) -> str | None:
+        return None if self.has_backups else "no off-site backup until you run `manor backup enable`"
+
 
 class _Outcome(NamedTuple):
     effect: Effect

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from manor.model.origin import Origin
-from manor.model.release import ImageSource, ReleaseSpec
+from manor.model.release import ImageSource, ReleaseSpec, ServiceRecord
 from manor.model.responses import CertificateInfo, RoleInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.events import ReleaseEvent
 from manor.model.views.guarantees import ClusterFacts, Guarantee, find_guarantees
 from manor.model.views.releases import ReleaseInfo, list_releases
-from manor.model.views.services import ClusterServices, ServiceStatus
+from manor.model.views.services import ClusterServices, ServiceStatus, manual_counts
 from manor.model.views.volumes import VolumeInfo, take_inventory
 from manor.model.volumes.node_copies import shared_name
 
@@ -35,6 +35,8 @@ class Endpoint(msgspec.Struct, kw_only=True):
 class ProjectSummary(msgspec.Struct, kw_only=True):
     endpoints: list[Endpoint]
     replacing: dict[str, str]  # service that a running update replaces -> the process name of its new instances
+    # An operator has stopped these services.
+    stopped: list[str] = []
 
 
 class Project(ProjectSummary, kw_only=True):
@@ -46,6 +48,9 @@ class Project(ProjectSummary, kw_only=True):
     volumes: list[VolumeInfo]
     releases: list[ReleaseInfo]
     guarantees: list[Guarantee] = []
+    backup_advice: str | None = None
+    # Each service has the volumes here that all its instances would write to.
+    written_volumes: dict[str, list[str]] = {}
 
 
 def project_names(schedule: Schedule) -> list[str]:
@@ -56,7 +61,8 @@ def project_names(schedule: Schedule) -> list[str]:
 
 def list_projects(schedule: Schedule, certificates: Iterable[CertificateInfo]) -> dict[str, ProjectSummary]:
     projects = {
-        name: ProjectSummary(endpoints=[], replacing=_replacing(schedule, name)) for name in project_names(schedule)
+        name: ProjectSummary(endpoints=[], replacing=_replacing(schedule, name), stopped=_stopped(schedule, name))
+        for name in project_names(schedule)
     }
     plain = {certificate.domain for certificate in certificates if certificate.source is None}
     for route in schedule.routes:
@@ -71,6 +77,10 @@ def list_projects(schedule: Schedule, certificates: Iterable[CertificateInfo]) -
             endpoint.url += route.options.path.rstrip("/") if route.options else ""
         projects[route.role].endpoints.append(endpoint)
     return projects
+
+
+def _stopped(schedule: Schedule, project: str) -> list[str]:
+    return sorted(name for name, override in manual_counts(schedule, project).items() if override.count == 0)
 
 
 def _replacing(schedule: Schedule, project: str) -> dict[str, str]:
@@ -108,13 +118,21 @@ def describe_project(
     return Project(
         endpoints=summary.endpoints,
         replacing=summary.replacing,
+        stopped=summary.stopped,
         role=role,
         services=list(cluster.services(name).values()),
         images=image_sources(release),
         volumes=[volumes[key] for key in shared_names if key.startswith(f"{role.sandbox}/")],
         releases=list_releases(role, cluster.schedule.state_of(name), origins, events, metadata),
         guarantees=_guarantees(name, cluster, release),
+        backup_advice=ClusterFacts(nodes=cluster.nodes).backup_advice,
+        written_volumes={service: _written_volumes(record) for service, record in release.daemons.items()},
     )
+
+
+def _written_volumes(record: ServiceRecord) -> list[str]:
+    written = {mount.volume for mount in record.volume_mounts.values() if not mount.read_only}
+    return sorted(written.intersection([*record.named_volumes, *record.shipped_volumes]))
 
 
 def _guarantees(name: str, cluster: ClusterServices, release: ReleaseSpec) -> list[Guarantee]:

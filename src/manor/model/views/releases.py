@@ -12,7 +12,7 @@ from manor.model.responses import RoleInfo
 from manor.model.role_state import RoleState
 from manor.model.verdict import Verdict
 from manor.model.versions import version_key
-from manor.model.views.changes import ServiceChange, list_changes
+from manor.model.views.changes import ServiceChange, describe_return, list_changes
 from manor.model.views.events import Period, ReleaseEvent, events_in, running_periods
 
 Result = Literal["current", "deploying", "replaced", "rolled back", "failed", "refused", "inactive"]
@@ -28,6 +28,8 @@ class ReleaseInfo(msgspec.Struct, kw_only=True):
     verdict: Verdict | None = None  # None: it was not watched
     follows: str | None = None  # the release that `changes` compares it with
     changes: list[ServiceChange] | None = None  # None: unknown
+    # These lines say what a return from the current release to this one would change.
+    rollback_effects: list[str] = []
 
 
 def list_releases(
@@ -75,6 +77,9 @@ def list_releases(
         key=lambda release: (release.origin.deployed_at if release.origin else 0, version_key(release.version))
     )
     _add_changes(releases, events, metadata)
+    for release in releases:
+        if release.kept and role.version in metadata and release.version in metadata:
+            release.rollback_effects = describe_return(metadata[role.version], metadata[release.version])
     return releases[::-1]
 
 

@@ -149,7 +149,7 @@ def _summarize_data(state: ProjectState, release: ReleaseSpec) -> str:
         place = f"{len(local)} volumes are each stored on one server"
     if facts.has_backups:
         return f"{place}; `manor backup list` shows the backups"
-    return f"{place}, with no off-site backup until you run `manor backup enable`"
+    return f"{place}, with {facts.backup_advice}"
 
 
 def advise_on_overlap(
