@@ -91,6 +91,16 @@ def test_what_has_listened_once_stays_a_server():
         assert project.boots() == {None}
 
 
+def test_a_script_that_opens_a_port_for_nobody_is_no_server():
+    project = Project()
+    project.publish("v2", stops_on_error=True, named_ports=[], image="other")
+    project.act("start_update", version="v2")
+    settle(project.play)
+    project.reported = {"listening": True, "overlay_address": "10.1.0.2"}
+    after(project.play, 1)
+    assert project.boots() == {"first"}
+
+
 def test_a_stored_release_gets_the_rule_at_its_next_deployment_without_a_restart():
     project = Project(stops_on_error=False)
     before = running(project.play)

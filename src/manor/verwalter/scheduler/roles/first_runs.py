@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from manor.model.role_state import FirstRun
 from manor.model.rules.role import RoleRound
-from manor.model.rules.workers import is_declared_server
+from manor.model.rules.workers import is_worker
 
 
 def record_first_runs(role: RoleRound, daemon: str) -> None:
@@ -27,7 +27,7 @@ def record_first_runs(role: RoleRound, daemon: str) -> None:
         places = run.places | {host: max(count, run.places.get(host, 0)) for host, count in counts.items()}
         wanted = max(run.wanted, role.total(daemon))
         has_moved = sum(places.values()) > wanted
-        is_server = state.listening.get(daemon, False) or is_declared_server(role, daemon)
+        is_server = not is_worker(role, daemon, listens=state.listening.get(daemon, False))
         if run.is_over or has_moved or is_server:
             runs[entry] = FirstRun(is_over=True)
         else:
