@@ -24,6 +24,7 @@ from manor.deploy.deployment.assemble.provenance import (
 from manor.deploy.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
 from manor.deploy.deployment.execute.executor import deliver_releases, execute_plans, record_unchanged
 from manor.deploy.deployment.findings import Review
+from manor.deploy.deployment.interrupted_commands import check_interrupted_commands
 from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deploy.deployment.plan.review import check_overrides, summarize_first_deployments
@@ -88,6 +89,7 @@ def _deploy(
         # Plan.
         changes = [_compare(connection, release, provenance, options) for release in releases]
         review.report(data.check_logins(changes))
+        review.report(check_interrupted_commands(connection, changes))
         edits = find_shipped_edits(changes)
         conflicts = check_shipped_conflicts(connection.agent, edits)
         review.report(conflicts)
