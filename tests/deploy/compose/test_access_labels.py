@@ -1,6 +1,7 @@
 """A label that restricts access is translated or refused, never dropped."""
 
 import json
+import re
 
 import pytest
 
@@ -156,3 +157,26 @@ def test_a_middleware_that_only_an_unknown_entry_point_can_use_is_a_hazard(tmp_p
 def test_a_published_port_needs_an_address_to_bypass_a_password(tmp_path, port, is_hazard):
     compiled = compile_with(tmp_path, USES | LOGIN, keys={"ports": [f"{port}:8000"]})
     assert ("bypasses the protection of `a.test`" in compiled.hazards) == is_hazard
+
+
+@pytest.mark.parametrize(
+    ("more", "address"),
+    [
+        ("{domain: a.test}", None),
+        ("{domain: b.test}", "b.test/admin"),
+        ("{domain: a.test, path: /v1, strip-path: true}", "a.test/v1/admin"),
+        ("{domain: b.test}, {domain: b.test, path: /admin}", None),
+        ("{domain: b.test}, {domain: b.test, path: /admin, allow: [10.0.0.0/8]}", None),
+        ("{domain: b.test, allow: [10.0.0.0/8]}", None),
+        ("{domain: b.test, redirect: a.test}", None),
+        ("{domain: b.test, path: /api}", None),
+        ("{domain: b.test, port: 81}", None),
+    ],
+)
+def test_another_route_to_a_protected_path_needs_a_decision(tmp_path, more, address):
+    more = more if "port" in more else more.replace("}", ", port: 80}")
+    routes = f"[{{domain: a.test, path: /admin, port: 80, allow: [10.0.0.0/8]}}, {more}]"
+    hazards = Compiled(tmp_path, f"services: {{web: {{image: app, x-manor: {{routes: {routes}}}}}}}").hazards
+    assert re.findall("`(.*)` reaches the same path without the protection of `a.test/admin`", hazards) == (
+        [address] if address else []
+    )

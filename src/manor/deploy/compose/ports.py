@@ -16,6 +16,7 @@ from manor.deploy.compose.routes import long_routes
 from manor.deploy.compose.service import KeyPath, Service, Target
 from manor.deploy.compose.spec import Port
 from manor.model.allowances import Allowances
+from manor.model.ingress.protection import find_open_ways
 from manor.model.ingress.route_options import DOMAIN_PATTERN, DeclaredRoute
 from manor.model.ingress.routes import (
     HOST_MODE_SUFFIX,
@@ -197,6 +198,9 @@ def check_routes(services: Iterable[Service], target: Target) -> None:
     for route, service, path in sources.values():
         if route in problems:
             service.error(path, problems[route])
+        for address in find_open_ways(route, wanted):
+            cause = f"`{address}` reaches the same path without the protection of `{route.address}`"
+            service.hazard(path, cause, "give that address a route of its own, with or without protection")
 
 
 def _check_port_count(daemons: list[Service]) -> None:

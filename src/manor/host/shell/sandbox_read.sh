@@ -5,7 +5,9 @@
 own="/etc/lithos/sandboxes/$1.yaml"; shift
 fail() { echo "$*" >&2; exit 1; }
 while [ $# -gt 0 ]; do
-    [ -e "$2" ] || fail "$2 does not exist; create it on every node"
+    place=
+    [ "$1" = r ] || place=", below a directory of root with mode 0700"
+    [ -e "$2" ] || fail "$2 does not exist; create it on every node$place"
     parent=$(dirname "$(realpath "$2")")
     while [ "$1" = w ] && [ -z "$(find "$parent" -maxdepth 0 -user root ! -perm /011)" ]; do
         [ "$parent" != / ] || fail "other users could reach $2; move it below a directory of root with mode 0700"

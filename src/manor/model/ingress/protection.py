@@ -1,4 +1,4 @@
-"""Compare the passwords and allow lists that two releases give a path. No I/O.
+"""Compare the passwords and allow lists that two releases, or two routes, give a path. No I/O.
 
 In an update, a request may reach either release, so it has to pass what both ask.
 Of two passwords, that of the later release counts.
@@ -46,6 +46,25 @@ def find_lost_protection(current: Sequence[Route], wanted: Sequence[Route]) -> I
         lost = {"password": old.basic_auth and not new.basic_auth, "allow list": old.allow and not new.allow}
         if names := [name for name, is_lost in lost.items() if is_lost]:
             yield f"{address} would be served without its {' and '.join(names)}"
+
+
+def find_open_ways(route: Route, routes: Sequence[Route]) -> Iterator[str]:
+    """Yield the addresses at which a route for more paths serves a protected path of the same server openly.
+
+    A whole domain does not count, because a server may well have a public domain beside a private one.
+    """
+    own = route.options or RouteOptions()
+    if not own.is_protected or own.path == "/" or own.strip_path:
+        return
+    for other in routes:
+        options = other.options or RouteOptions()
+        is_open = other.domain is not None and not options.is_protected and options.redirect is None
+        if not is_open or (other.service, other.target) != (route.service, route.target):
+            continue
+        path = options.path.rstrip("/") + own.path if options.strip_path else own.path
+        serving = _options_at(replace(other, options=replace(own, path=path)), routes)
+        if serving == options and options.path.rstrip("/") != path.rstrip("/"):
+            yield f"{other.domain}{path}"
 
 
 def _options_of_other_names(route: Route, current: Sequence[Route], wanted: Sequence[Route]) -> RouteOptions | None:
