@@ -3,10 +3,15 @@
 # systemd-run also gets this text, and would expand a variable in braces.
 
 # Prints the programs that hold one of apt's locks. apt in a container has the same paths, but other files.
+# /proc/locks would be shorter to read, but it skips entries while other locks come and go.
 apt_users() {
-    lslocks -nr -o PATH,PID,COMMAND | grep -E '^/var/(lib/dpkg|lib/apt/lists|cache/apt/archives)/lock' |
-        while read -r path pid name; do
-            if [ "/proc/$pid/root$path" -ef "$path" ]; then echo "$name (PID $pid)"; fi
+    find /proc/[0-9]*/fd -maxdepth 1 \( -lname '/var/lib/dpkg/lock*' -o -lname /var/lib/apt/lists/lock \
+        -o -lname /var/cache/apt/archives/lock \) -printf '%h %f %l\n' 2>/dev/null |
+        while read -r fds fd path; do
+            process=$(dirname "$fds")
+            if [ "$fds/$fd" -ef "$path" ] && grep -qs '^lock:' "$process/fdinfo/$fd"; then
+                echo "$(cat "$process/comm") (PID $(basename "$process"))"
+            fi
         done
 }
 
