@@ -403,6 +403,7 @@ def test_a_rollback_is_not_awaited_if_the_old_release_cannot_start_either():
 def test_a_first_release_that_has_exited_for_good_is_explained_with_its_output():
     trouble = observe(Rollout({"shop": "v2"}, 0), 1, READY | {"given_up": {"web": "exited with status 1"}})[-1]
     assert (trouble.cause, trouble.processes, trouble.is_final) == ("`web` exited with status 1", ["web"], True)
+    assert trouble.remedy.endswith("run `manor restart -p shop web`.")
 
 
 def test_a_deployment_whose_rollback_keeps_crashing_shows_the_output_of_both_releases():

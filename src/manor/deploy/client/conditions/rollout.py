@@ -305,7 +305,7 @@ class _Project:
             services = sorted(role.given_up)
             remedy = self._advise(services)
             if not role.jobs.keys() & services:
-                remedy += f" `manor restart -p {self.name}` runs this release again."
+                remedy += f" To try again, run `manor restart -p {self.name} {' '.join(services)}`."
             return Trouble(self.name, cause, services, remedy, is_final=True)
         if role.version in (None, self.version) or (failed is not None and failed.manual):
             return Trouble(self.name, cause, is_final=True)
