@@ -102,7 +102,6 @@ class Node:
         base = {"fingerprint_key": "00", "machine": "x86_64", "release": {}}
         responses = {
             "/v1/status": {"leader": {"hostname": "node1"}},
-            "/v1/schedule": {"data": {}},
             "/v1/roles": {"shop": role} if self.version else {},
             "/v1/nodes": {"node1": {"report": report}},
             "/v1/placement": {"node1": {"reported": True, "labels": {}, "capacity": {"memory": 2**30}}},
@@ -110,7 +109,9 @@ class Node:
             "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"], public_key="age1"),
             "/v1/delivery/base/shop": base,
         }
+        # Until it has a release, this cluster is too new to have a schedule.
         if self.version:
+            responses["/v1/schedule"] = {"data": {}}
             running = self.releases.metadata("shop", self.version)
             responses[f"/v1/delivery/base/shop/{self.version}"] = base | {"release": running}
         if route not in responses:

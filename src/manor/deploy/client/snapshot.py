@@ -40,6 +40,16 @@ def fetch_schedule(agent: _Agent) -> Schedule:
     return agent.get("/v1/schedule", ScheduleResponse).schedule
 
 
+def fetch_schedule_or_empty(agent: _Agent) -> Schedule:
+    """Return the node's schedule, which is empty in a cluster that is too new to have one."""
+    try:
+        return fetch_schedule(agent)
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return Schedule()
+
+
 class ClusterView(ClusterServices, frozen=True):
     """The cluster as a client reads it."""
 

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import ClusterView, fetch_schedule
+from manor.deploy.client.snapshot import ClusterView, fetch_schedule, fetch_schedule_or_empty
 from manor.deploy.deployment.queries import fetch_release
 from manor.http.client import NotAuthorised, Refused
 from manor.model.release import ReleaseSpec
@@ -81,12 +81,7 @@ def read_state(
 
 def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: ReleaseSpec) -> ProjectState:
     """Return the state to compare the release `wanted` with."""
-    try:
-        schedule = fetch_schedule(reads)
-    except Refused as error:
-        if error.status != 404 or role != RoleInfo():  # a new cluster has no schedule yet
-            raise
-        schedule = Schedule()
+    schedule = fetch_schedule_or_empty(reads) if role == RoleInfo() else fetch_schedule(reads)
     version = role.destination
     release = fetch_visible_release(reads, project, version or _last_version(schedule, project, role))
     nodes = {}

@@ -13,7 +13,7 @@ from manor.config.errors import ManorError
 from manor.config.ports import CANTAL_PORT
 from manor.deploy.client import changes
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import ClusterSnapshot, fetch_schedule
+from manor.deploy.client.snapshot import ClusterSnapshot, fetch_schedule_or_empty
 from manor.deploy.client.wait import Done, Outcome, Waiting
 from manor.deploy.provision.clusters import Cluster
 from manor.deploy.provision.errors import SetupFailed
@@ -29,13 +29,7 @@ GOSSIP_WITHIN_S: Final = 15.0
 
 
 def read_view(agent: Client) -> ClusterView:
-    try:
-        schedule = fetch_schedule(agent)
-    except Refused as error:
-        if error.status != 404:
-            raise
-        schedule = Schedule()
-    return view_of(agent.get("/v1/nodes", dict[str, NodeInfo]), schedule)
+    return view_of(agent.get("/v1/nodes", dict[str, NodeInfo]), fetch_schedule_or_empty(agent))
 
 
 def view_of(nodes: Mapping[str, NodeInfo], schedule: Schedule) -> ClusterView:

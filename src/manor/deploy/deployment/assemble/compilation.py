@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from manor.config.findings import Finding
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.client.snapshot import fetch_schedule_or_empty
 from manor.deploy.compose.compiler import CompiledProject, compile_release
 from manor.deploy.compose.current_tags import CurrentTags
 from manor.deploy.compose.encryption import Encryptor
@@ -282,7 +282,7 @@ def fetch_pins(agent: Client | Connection, project: Project) -> dict[str, Volume
     if not any(mount.type == "bind" for service in project.spec.services.values() for mount in service.volumes):
         return {}
     prefix = f"{project.name}/"
-    pins = fetch_schedule(agent).pins
+    pins = fetch_schedule_or_empty(agent).pins
     return {key.removeprefix(prefix): pin for key, pin in pins.items() if key.startswith(prefix)}
 
 

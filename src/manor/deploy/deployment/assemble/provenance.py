@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from manor.config.findings import Finding, Severity
 from manor.deploy.client.connection import Connection
 from manor.deploy.client.options import read_token, token_variable
-from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.client.snapshot import fetch_schedule_or_empty
 from manor.deploy.deployment.assemble import source_hazards
 from manor.deploy.deployment.assemble.checkout import Checkout, changes_below, commits_apart, read_checkout
 from manor.deploy.deployment.queries import fetch_origins, fetch_role, fetch_roles
@@ -110,7 +110,9 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str) -
     role = fetch_role(connection, name)
     running = role.destination
     # A removed project still counts if it has volumes, because they outlive it.
-    has_left_volumes = not running and provenance.volumes and _volumes_of(name, role, fetch_schedule(connection).pins)
+    has_left_volumes = (
+        not running and provenance.volumes and _volumes_of(name, role, fetch_schedule_or_empty(connection).pins)
+    )
     removed = role.newest_version if has_left_volumes else None
     theirs = provenance.deployed[name].get(running or removed or "")
     if theirs is None:
@@ -140,7 +142,7 @@ def _describe_rename(connection: Connection, provenance: Provenance, name: str) 
     """Return a hazard if the project's current data is in the volumes that it had under another name."""
     if not provenance.volumes or fetch_role(connection, name).destination:
         return None
-    pins = fetch_schedule(connection).pins
+    pins = fetch_schedule_or_empty(connection).pins
     setting = "`project: {}` in its target" if provenance.targets else "`name: {}` in the Compose file"
     for other, role in fetch_roles(connection).items():
         left_behind = _volumes_of(other, role, pins)

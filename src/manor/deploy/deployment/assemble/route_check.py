@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from manor.config.findings import Finding, Severity
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.client.snapshot import fetch_schedule_or_empty
 from manor.deploy.deployment.queries import fetch_default_sandbox
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.routes import role_routes, routes_of
-from manor.http.client import Client, Refused
+from manor.http.client import Client
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import Route, grant, sandbox_problem
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX
@@ -43,12 +43,7 @@ def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) 
     needed = sum(counts.values())
     if not needed:
         return
-    try:
-        services = fetch_schedule(agent).network.services
-    except Refused as error:
-        if error.status != 404:  # a new cluster has no schedule yet
-            raise
-        return
+    services = fetch_schedule_or_empty(agent).network.services
     others = [service for name, service in services.items() if name.partition("/")[0] not in counts]
     free = PORTS_PER_CLUSTER_MAX - sum(len(service.ports) for service in others)
     if needed > free:
@@ -71,7 +66,7 @@ def route_problems(agent: Client | Connection, names: Collection[str], wanted: S
     """Return why the cluster would refuse routes, if they replaced those of the roles in `names`."""
     if not wanted:
         return {}
-    schedule = fetch_schedule(agent)
+    schedule = fetch_schedule_or_empty(agent)
     held = [route for route in schedule.routes if route.role not in names]
     problems = grant([*held, *wanted], held, schedule.allowed_domains)[1]
     default = fetch_default_sandbox(agent)

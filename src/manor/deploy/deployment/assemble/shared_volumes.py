@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.client.snapshot import fetch_schedule_or_empty
 from manor.deploy.compose.mounts import volume_name
 from manor.deploy.compose.parser.model import Project
 from manor.model.volumes.node_copies import shared_name
@@ -25,7 +25,7 @@ def find_shared_volumes(connection: Connection, project: Project, existing: Coll
     }
     if not new:
         return {}
-    pinned = set(map(shared_name, fetch_schedule(connection).all_pins))
+    pinned = set(map(shared_name, fetch_schedule_or_empty(connection).all_pins))
     by_docker_name: dict[str, str] = {}
     for volume in sorted(pinned):
         owner, _, name = volume.partition("/")

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from manor.config.errors import visible
 from manor.config.findings import Finding, Severity
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.client.snapshot import fetch_schedule, fetch_schedule_or_empty
 from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.options import ChangeOptions
 from manor.deploy.deployment.plan.release_diff import describe_uploads
@@ -18,7 +18,7 @@ from manor.deploy.deployment.plan.steps import Action, Plan
 from manor.deploy.deployment.queries import fetch_roles
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.session import Session
-from manor.http.client import Client, ClientError, Refused
+from manor.http.client import Client, ClientError
 from manor.image_delivery.progress import end_rows, show_row
 from manor.model.quiet_copy import describe_quiet
 from manor.model.schedule_parts import Schedule
@@ -116,23 +116,13 @@ def check_overrides(connection: Connection, releases: Sequence[BuiltRelease]) ->
     """Warn of the manual settings that will outlast these releases' deployment."""
     roles = fetch_roles(connection)
     for release in releases:
-        if (source := _quiet_source(connection, release.name)) is not None:
+        if (source := fetch_schedule_or_empty(connection).quiet_source(release.name)) is not None:
             yield Finding(Severity.NOTICE, describe_quiet(release.name, source))
         if release.name in roles:
             schedule = fetch_schedule(connection)
             yield from check_manual_counts(
                 schedule, release.name, set(release.spec.daemons), set(release.spec.commands)
             )
-
-
-def _quiet_source(connection: Connection, project: str) -> str | None:
-    try:
-        return fetch_schedule(connection).quiet_source(project)
-    except Refused as error:
-        # A new cluster has no schedule yet.
-        if error.status != 404:
-            raise
-        return None
 
 
 def check_manual_counts(
