@@ -295,7 +295,7 @@ def test_a_quiet_config_leaves_the_sandbox_to_the_cluster(manor):
 def test_bash_completes_commands_and_their_options(manor):
     complete = 'COMP_WORDS=(manor "$@"); COMP_CWORD=$#; _shtab_manor; echo "${COMPREPLY[@]}"'
     script = f"{manor('completion bash')[1]}\n{complete}"
-    lines = ("rol", "logs --ta", "node dra", "logs --file /pro")
+    lines = ("rol", "logs --tai", "node dra", "logs --file /pro")
     found = [subprocess.check_output(["bash", "-c", script, "", *line.split()], text=True) for line in lines]
     assert found == ["rollback\n", "--tail\n", "drain\n", "/proc\n"]
 

@@ -117,7 +117,7 @@ def test_pull_writes_nothing_that_git_would_commit(shop, change, arguments, file
 def test_pull_writes_nothing_if_git_fails(shop):
     Path(".env").unlink()
     Path(".git/index").write_text("damaged")
-    assert shop.manor("env pull --yes .env") == 1 and "cannot tell which files git tracks" in shop.output
+    assert shop.manor("env pull --yes .env") == 1 and "cannot read the git checkout in" in shop.output
     assert not Path(".env").exists()
 
 

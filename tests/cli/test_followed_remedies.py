@@ -378,7 +378,7 @@ def test_a_variable_is_stored_where_there_is_no_file_to_push(shop):
     Path("compose.yaml").write_text("name: shop\nservices: {web: {build: .}}")
     Path(".env").unlink()
     assert shop.manor("env push -p staging") != 0
-    assert shop.manor(shop.printed("store a variable with `manor (.*?)`")) == 0, shop.output
+    assert shop.manor(shop.printed("one variable with `manor (.*?)`")) == 0, shop.output
     assert (shop.manor("env get NAME -p staging"), shop.output) == (0, "typed")
 
 

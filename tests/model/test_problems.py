@@ -144,7 +144,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("render_failed critical site n2", "n2: bad template", lambda w: w.reports["n2"].update(roles=FAILED_RENDER)),
     ("unplaceable warning site -", "2 instances of web cannot be placed: no GPU",
      lambda w: w.site.update(unplaced={"web": 2}, unplaced_reasons={"web": "no GPU"})),
-    ("unplaceable critical site -", "1 of db cannot", lambda w: w.site.update(unplaced={"db": 1})),
+    ("unplaceable critical site -", "1 instance of db cannot", lambda w: w.site.update(unplaced={"db": 1})),
     ("crash_loop critical site n2", "(7 restarts): exit 1",
      lambda w: w.web["n2"].update(restarts=7, since=NOW, error="exit 1")),
     ("not_ready warning site n2", "2 of 3 instances of web ready", lambda w: w.web["n2"].update(state="broken")),

@@ -13,6 +13,7 @@ PURE_LIBRARIES = {
     *("__future__", "collections", "contextlib", "copy", "dataclasses", "datetime", "enum", "fnmatch", "fractions"),
     *("functools", "hashlib", "ipaddress", "itertools", "json", "math", "msgspec", "operator", "posixpath", "re"),
     *("shlex", "statistics", "string", "typing", "zlib", "graphlib", "croniter", "humanize.naturaldelta"),
+    "re2",
     "random.Random",  # with a seed
     "zoneinfo",  # its database counts as a constant
 }

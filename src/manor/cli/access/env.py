@@ -188,10 +188,10 @@ def _push(context: Context) -> None:
         elif path.exists() and not checkout.contains(path):
             context.warn(f"{shown_path(path)} is outside of the checkout, and is not stored")
     if not sources:
-        project = f"-p {context.project.name}"
+        name = context.project.name
         problem = "there is nothing to store, because each .env, env file and file of `secrets` is committed or missing"
-        remedy = f"store another file as .env with `manor env push {project} --env-file FILE`"
-        raise ManorError(f"{problem}; {remedy}, or one variable with `manor env set NAME {project}`")
+        remedy = f"store another file as .env with `manor env push -p {name} --env-file FILE`"
+        raise ManorError(f"{problem}; {remedy}, or one variable with `manor env set NAME -p {name}`")
     names = _chosen(context, sorted(sources), "this checkout's private files are")
     files = {name: read_entries(sources[name][0], name, sources[name][1]) for name in names}
     for entries in files.values():
