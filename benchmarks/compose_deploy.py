@@ -44,11 +44,12 @@ def run(size: Size) -> Iterable[Row]:
             set_version(project, version := next(versions))
             return seconds(partial(deploy, *options)) + seconds(partial(user.wait_for_version, version))
 
-        with user.load() as (pages, errors):
+        with user.load() as traffic:
             for way, options, at_most in ways[:runs]:
                 (change_s,) = in_turn(min(runs, 5), partial(change, options))
                 yield Row(f"a one-line change with its build, {way}", change_s, "s", at_most=at_most)
-        yield Row("failed meanwhile", len(errors), "requests", note=f"of {len(pages) + len(errors)}", at_most=0)
+        note = f"of {len(traffic.durations_s)}"
+        yield Row("failed meanwhile", len(traffic.failures), "requests", note=note, at_most=0)
         if count > 1:
             yield move_volume(user, project, mib=1024)
 
@@ -67,7 +68,8 @@ def move_volume(user: Deployer, project: Path, mib: int) -> Row:
     target = next(name for name in user.cluster.names if name != volume["node"])
     writer = f"echo 'insert into ballast select {row} \\watch 0.1' | psql -qU shop"  # until the database stops
     started = user.page(target)["database_started"]
-    with user.load() as (pages, _), ThreadPoolExecutor() as pool:
+    with user.load() as traffic, ThreadPoolExecutor() as pool:
+        pages = traffic.responses
         pool.submit(user.manor, project, "exec", "db", "busybox", "timeout", "600", "sh", "-c", writer, status=None)
         began = time.monotonic()
         move = pool.submit(seconds, partial(user.manor, project, "volumes", "move", "data", target))

@@ -53,7 +53,8 @@ def run(size: Size) -> Iterable[Row]:
         shop.write_release('migrations.AddField("Order", "paid", models.BooleanField(null=True))')
         shop.manor("deploy", "--dry-run")
         os.sync()
-        with shop.customers() as (durations, errors):
+        with shop.customers() as traffic:
+            durations, errors = traffic.durations_s, traffic.failures
             wait_until(lambda: len(durations) >= 50, "the first orders")
             before = len(durations)
             ours = time_rehearsal(shop)

@@ -1,15 +1,12 @@
 """A Django shop with PostgreSQL and uploads on a real node, and its customers. The benchmark uses it too."""
 
-import contextlib
-import http.client
 import shutil
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
 
 from tests.deploy.compose.deployment import django_project
 from tests.deploy.compose.stand_in_images import files_layer, write_postgres
 from tests.lithos.stand_ins.images import unpacked_packages
+from tests.traffic import http_get, requesting
 
 PORT = 8000
 DUMP_PROGRAMS = ("usr/lib/postgresql/*/bin/pg_dump", "usr/lib/postgresql/*/bin/pg_restore")
@@ -116,28 +113,7 @@ class Shop:
     def sql(self, statement):
         return self.user.manor(self.path, "exec", "-T", "db", "psql", "-U", "shop", "-Atc", statement).strip()
 
-    @contextlib.contextmanager
     def customers(self):
-        """Place orders. Yields the growing lists of their durations and of the errors."""
-        durations, errors, done = [], [], threading.Event()
+        """Place orders. The context yields the `Traffic`."""
         address = self.user.cluster.address(self.user.cluster.names[0])
-
-        def place_orders():
-            while not done.wait(0.05):
-                started_at = time.monotonic()
-                try:
-                    with contextlib.closing(http.client.HTTPConnection(address, PORT, timeout=60)) as connection:
-                        connection.request("GET", "/order")
-                        if (status := connection.getresponse().status) != 200:
-                            errors.append(status)
-                except (OSError, http.client.HTTPException) as error:
-                    errors.append(error)
-                durations.append(time.monotonic() - started_at)
-
-        with ThreadPoolExecutor(1) as pool:
-            client = pool.submit(place_orders)
-            try:
-                yield durations, errors
-            finally:
-                done.set()
-            client.result()
+        return requesting(lambda: http_get(HTTPConnection(address, PORT, timeout=60), "/order"), pause_s=0.05)

@@ -74,11 +74,11 @@ def test_a_deployer_tries_a_migration_on_an_isolated_copy_while_orders_go_on(sho
     code = ON_THE_COPY.replace("ADDRESS", shop.user.cluster.address(NODE)).replace("PORT", str(PORT))
     shop.write_release(f"migrations.RunPython(look_around), migrations.RunSQL({LOCK!r})", code=code)
     before = releases(shop)
-    with shop.customers() as (durations, errors), monkeypatch.context() as patch:
-        wait_until(lambda: durations, "the first order")
+    with shop.customers() as traffic, monkeypatch.context() as patch:
+        wait_until(lambda: traffic.responses, "the first order")
         patch.setenv("MANOR_TOKEN", shop.token)
         output = shop.manor(*REHEARSE_ONLY)
-    assert errors == []
+    assert traffic.failures == []
     assert "- web-before-deploy passed in" in output
     assert float(re.search(r"- db: `shop_order` was locked against writes for (\S+) s\n", output)[1]) >= 1
     assert re.search(r"- db: `shop_order`: NULLs filled in \S+ of \S+ rows\n", output)

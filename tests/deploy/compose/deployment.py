@@ -10,13 +10,12 @@ import socket
 import ssl
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.cli.demo.machines import machines
 from tests.deploy.compose.stand_in_images import write_postgres, write_python
 from tests.ports import free_port
+from tests.traffic import http_get, requesting
 from tests.verwalter.certificates.pebble import self_signed
 from tests.waiting import NODE_ERRORS, wait_until
 
@@ -80,14 +79,9 @@ def _pebble(cluster, directory):
 
 def _https_get(trust, address, host, path):
     """Return the body. Raises OSError unless the certificate is valid for `host` and the status is 200."""
-    with contextlib.closing(http.client.HTTPConnection(host)) as connection:
-        connection.sock = trust.wrap_socket(socket.create_connection(address, TIMEOUT_S), server_hostname=host)
-        connection.request("GET", path)
-        response = connection.getresponse()
-        body = response.read().decode()
-    if response.status != 200:
-        raise OSError(f"{address[0]}: HTTP status {response.status}")
-    return body
+    connection = http.client.HTTPConnection(host)
+    connection.sock = trust.wrap_socket(socket.create_connection(address, TIMEOUT_S), server_hostname=host)
+    return http_get(connection, path)
 
 
 class Deployer:
@@ -144,23 +138,7 @@ class Deployer:
 
         return wait_until(pages, f"version {number} on every node", within_s=180, tolerate=NODE_ERRORS)
 
-    @contextlib.contextmanager
     def load(self):
-        """Request the page from all nodes in turn. Yields the growing lists of pages and of errors."""
-        pages, errors, done = [], [], threading.Event()
-
-        def request():
-            nodes = itertools.cycle(self.cluster.names)
-            while not done.wait(0.03):
-                try:
-                    pages.append(self.page(next(nodes)))
-                except (OSError, http.client.HTTPException) as error:
-                    errors.append(error)
-
-        with ThreadPoolExecutor(1) as pool:
-            client = pool.submit(request)
-            try:
-                yield pages, errors
-            finally:
-                done.set()
-            client.result()
+        """Request the page from all nodes in turn. The context yields the `Traffic`."""
+        nodes = itertools.cycle(self.cluster.names)
+        return requesting(lambda: self.page(next(nodes)), pause_s=0.03)

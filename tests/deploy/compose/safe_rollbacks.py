@@ -1,14 +1,11 @@
 """Bad releases of a Django project with PostgreSQL, a migration and uploads, for real nodes."""
 
-import contextlib
-import http.client
 import os
 import subprocess
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
 
 from tests.deploy.compose.deployment import django_project
+from tests.traffic import http_get, requesting
 
 PORT = 8085
 COMPOSE = f"""
@@ -53,11 +50,11 @@ def deploy_gallery(user, directory):
 def check_an_unhealthy_release_is_rolled_back_unless_it_migrated(user, project):
     with open(project / "shop/urls.py", "a") as file:
         file.write(UNHEALTHY)
-    with _load(user) as failures:
+    with _load(user) as traffic:
         error = user.manor(project, "deploy", "--version", "v2", status=1)
     assert "the schema and known migration tables of db are unchanged; rows, files and queues were not" in error
     # On a busy machine, the two starts may take longer than a request waits.
-    assert [failure for failure, waited_s in failures if waited_s < 25] == []
+    assert [failure for failure in traffic.failures if failure.waited_s < 25] == []
 
     (project / "shop/migrations/0002_fill.py").write_text(DATA_MIGRATION)
     command = [user.program, "deploy", "--version", "v3"]
@@ -73,28 +70,7 @@ def check_an_unhealthy_release_is_rolled_back_unless_it_migrated(user, project):
     assert "the schema or migration history of db has changed since v1" in rollback.stdout
 
 
-@contextlib.contextmanager
 def _load(user):
-    """Yield the growing list of failed requests. Each may wait for longer than a pause holds it."""
+    """Keep requesting the health page. A request may wait for longer than a pause holds it."""
     address = user.cluster.address(user.cluster.names[0])
-    failures, done = [], threading.Event()
-
-    def request():
-        while not done.wait(0.1):
-            began_at = time.monotonic()
-            try:
-                with contextlib.closing(http.client.HTTPConnection(address, PORT, timeout=120)) as connection:
-                    connection.request("GET", "/health")
-                    outcome = connection.getresponse().status
-            except (OSError, http.client.HTTPException) as error:
-                outcome = error
-            if outcome != 200:
-                failures.append((outcome, time.monotonic() - began_at))
-
-    with ThreadPoolExecutor(1) as pool:
-        client = pool.submit(request)
-        try:
-            yield failures
-        finally:
-            done.set()
-        client.result()
+    return requesting(lambda: http_get(HTTPConnection(address, PORT, timeout=120), "/health"), pause_s=0.1)

@@ -147,7 +147,7 @@ def test_django_is_served_over_https_and_updated_without_a_failed_request(user, 
 
     worker = project / "shop/worker.py"
     working = worker.read_text()
-    with user.load() as (pages, errors):
+    with user.load() as traffic:
         set_version(project, 2)
         worker.write_text("raise SystemExit('the queue is misconfigured')")
         error = manor("deploy", status=1)
@@ -160,8 +160,8 @@ def test_django_is_served_over_https_and_updated_without_a_failed_request(user, 
         (release,) = re.findall(r"shop: (\S+), 5 of 5 ready", manor("deploy"))
         assert {user.page(node)["version"] for node in [*user.cluster.names] * 4} == {3}
         assert user.wait_for_version(3)[0] == first | {"version": 3, "migration_runs": 3}  # the same database process
-    print(f"{len(errors)} requests failed, {len(pages)} succeeded")
-    assert pages and errors == []
+    print(f"{len(traffic.failures)} requests failed, {len(traffic.responses)} succeeded")
+    assert traffic.responses and traffic.failures == []
     assert manor("exec", "db", "psql", "-U", "shop", "-Atc", "select count(*) from migration_runs") == "3\n"
     assert "Starting gunicorn" in manor("logs", "web")
     assert curl(user, "node2", f"https://{DOMAIN}/health", "--write-out", "%{http_version}") == "2"
