@@ -173,9 +173,7 @@ class Prober:
                 return "the container's init has ended, or has no task left under `pids-limit` to run it"
             if status == b"0":
                 return None
-            return _describe_exit(
-                reveal_arguments(files, command), int(status), output_reader, with_secrets=with_secrets
-            )
+            return _describe_exit(request, reveal_arguments(files, command), int(status), output_reader)
 
 
 class _NotExecuted(Exception):
@@ -186,7 +184,7 @@ class _NotConnected(OSError):
     """No address accepted a probe's connection. The text has the cause and the addresses."""
 
 
-def _describe_exit(command: Sequence[str], status: int, output: int, *, with_secrets: bool) -> str:
+def _describe_exit(request: RunProbe, command: Sequence[str], status: int, output: int) -> str:
     """Format the exit status and the first line of output. Raises _NotExecuted with that text."""
     os.set_blocking(output, False)
     try:
@@ -194,8 +192,10 @@ def _describe_exit(command: Sequence[str], status: int, output: int, *, with_sec
     except BlockingIOError:
         first_line = ""
     cause = why_not_executed(command, status, first_line)
-    hidden = first_line and "its output may have secrets, so run it with `manor exec` to see that"
-    detail = (cause or hidden) if with_secrets else first_line
+    # A scratch container is gone by the time that somebody reads this.
+    remedy = "it is not shown" if request.record.scratch else "run it with `manor exec` to see that"
+    hidden = first_line and f"its output may have secrets, so {remedy}"
+    detail = (cause or hidden) if request.probe.probe.with_secrets else first_line
     failure = f"status {status}: {detail}" if detail else f"status {status}"
     if cause is not None:
         raise _NotExecuted(failure)
