@@ -44,6 +44,20 @@ def test_the_tables_of_a_search_index_are_left_out(tmp_path):
     assert result.changes == [TableChange(table="s_log", rows=1, deleted=1)]
 
 
+@pytest.mark.parametrize(
+    ("name", "columns", "is_reported"),
+    [
+        ("schema_migrations", "version, dirty", False),
+        ("immigrations", "id, person", True),
+        ("customer_migrations", "id, customer, plan, moved_at", True),
+    ],
+)
+def test_only_a_frameworks_version_may_be_replaced_silently(tmp_path, name, columns, is_reported):
+    before = f"create table {name} ({columns}); insert into {name} default values"
+    changes = observe(tmp_path, before, f"delete from {name}").changes
+    assert changes == [TableChange(table=name, rows=1, deleted=1)] * is_reported
+
+
 def test_a_deleted_file_has_lost_its_tables(tmp_path):
     result = observe(tmp_path, "create table t (n); insert into t values (1)", lambda file: file.unlink())
     assert result.changes == [TableChange(table="t", rows=1, is_gone=True)]

@@ -25,7 +25,10 @@ from manor.host.databases.schema import MIGRATION_TABLES
 from manor.model.rehearsal.messages import TableChange
 
 # Some frameworks keep only the current version in their migration table, and rewrite that row with each migration.
+# The limits keep an application's own table with such a name from being overlooked.
+_VERSION_TABLE: Final = re.compile(f"(?<![a-z]){MIGRATION_TABLES}")
 _VERSION_ROWS_MAX: Final = 16
+_VERSION_COLUMNS_MAX: Final = 3
 _BYTE_ORDER: Final = {"PATH": os.defpath, "LC_ALL": "C"}
 _SORT_MEMORY: Final = "48M"
 
@@ -90,7 +93,9 @@ def _is_untouched(before: Table, now: Table) -> bool:
 
 
 def _holds_version(stored: StoredTable) -> bool:
-    return stored.rows <= _VERSION_ROWS_MAX and bool(re.search(MIGRATION_TABLES, stored.selection.table.name.lower()))
+    table = stored.selection.table
+    is_small = stored.rows <= _VERSION_ROWS_MAX and len(table.columns) <= _VERSION_COLUMNS_MAX
+    return is_small and bool(_VERSION_TABLE.search(table.name.lower()))
 
 
 def _store(reader: Reader, selections: Sequence[Selection], directory: Path) -> list[StoredTable]:
