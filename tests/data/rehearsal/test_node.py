@@ -245,4 +245,8 @@ def test_mariadb_and_a_service_that_migrates_its_sqlite_file_are_compared(shop, 
         assert f"! {database}: `t`: 1 of 3 rows deleted; 1 of 3 rows rewritten in `n`\n" in output
     assert "on the migrated data: app, db became healthy" in output
     assert "delete from" not in shop.user.manor(project, "exec", "-T", "app", "busybox", "cat", "/app/main.py")
+
+    shop.user.manor(project, "down", "--yes")
+    output = deploy("drop table t", "--rehearse", status=1)
+    assert "hazard: notes: no rehearsal, because no release is running, so this one would start untried" in output
     shop.user.manor(project, "down", "-v", "--yes")

@@ -1,9 +1,11 @@
 import pytest
 
 from manor.config.errors import ConfigError
+from manor.config.findings import Severity
 from manor.deploy.compose.update_options import has_rehearsal_rule
 from manor.deploy.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep
-from manor.deploy.deployment.rehearsal import needs_rehearsal
+from manor.deploy.deployment.rehearsal import judge_missing_release, needs_rehearsal
+from manor.deploy.deployment.state import ProjectState
 from tests.deploy.compose.test_compiler import Compiled
 
 MIGRATION = (ServiceStep(Action.RUN_JOB, "migrate"),)
@@ -23,6 +25,11 @@ def test_the_rule_applies_only_to_migrations(plan, if_asked, by_rule):
     assert needs_rehearsal(plan, is_asked=True, has_rule=False) is if_asked
     assert needs_rehearsal(plan, is_asked=False, has_rule=True) is by_rule
     assert not needs_rehearsal(plan, is_asked=False, has_rule=False)
+
+
+@pytest.mark.parametrize(("volumes", "severity"), [((), Severity.NOTICE), (("data",), Severity.HAZARD)])
+def test_without_a_running_release_only_existing_data_needs_a_yes(volumes, severity):
+    assert judge_missing_release(ProjectState(name="shop", volumes=frozenset(volumes))).severity is severity
 
 
 @pytest.mark.parametrize(("value", "expected"), [("true", True), ("false", False), ('"${UNSET:-true}"', True)])

@@ -47,7 +47,7 @@ def rehearse(session: Session, change: Change, plan: Plan, options: DeployOption
         return plan
     state = fetch_state(session.connection, release.name, change.role, release.spec)
     if not state.has_release:
-        review.report([Finding(Severity.NOTICE, "no rehearsal, because no release is running", release.name)])
+        review.report([judge_missing_release(state)])
         return plan
     running = state.release.runnable
     if not (state.declares_itself and running):
@@ -78,6 +78,16 @@ def needs_rehearsal(plan: Plan, *, is_asked: bool, has_rule: bool) -> bool:
     if plan.services_to(Action.RUN_JOB):
         return is_asked or has_rule
     return is_asked and plan.release is not None
+
+
+def judge_missing_release(state: ProjectState) -> Finding:
+    """Return what it means that there is nothing to start on a copy. `manor down` and a restore leave data behind."""
+    cause = "no rehearsal, because no release is running"
+    if not state.volumes:
+        return Finding(Severity.NOTICE, cause, state.name)
+    volumes = ", ".join(f"`{name}`" for name in sorted(state.volumes))
+    remedy = "to rehearse it, first deploy the release that wrote that data"
+    return Finding(Severity.HAZARD, f"{cause}, so this one would start untried on {volumes}; {remedy}", state.name)
 
 
 def _observed(state: ProjectState) -> Observed:
