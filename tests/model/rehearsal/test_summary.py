@@ -30,7 +30,9 @@ def locked(*locks):
 @pytest.mark.parametrize(
     ("fields", "line", "severity"),
     [
-        ({"uncopied": {"files": "it is on b"}}, "! `files` was empty in the copy: it is on b", None),
+        ({"uncopied": {"files": "it is on b"}} | locked(), "! `files` was empty in the copy: it is on b", None),
+        ({"uncopied": {"files": "it is on b"}}, "! `files` was empty in the copy: it is on b", Severity.HAZARD),
+        ({}, "! no database was found in the copied volumes, so no rows were compared", None),
         ({"migrations": [MigrationResult("migrate", 12.34)]}, "migrate passed in 12.3 s", None),
         ({"migrations": [MigrationResult("migrate", 0.5, FAILURE)]}, "! migrate failed after 0.50 s", Severity.ERROR),
         (changed(is_gone=True), "! db: the table `orders` is gone, with 3,000 rows", Severity.HAZARD),

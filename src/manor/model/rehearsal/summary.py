@@ -42,6 +42,8 @@ def describe_report(report: Report, node: str, running_version: str, left_out: S
         lines.append(
             RehearsalLine(f"{migration.name} {outcome} {_seconds(migration.duration_s)}", bool(migration.failure))
         )
+    if _has_found_no_database(report):
+        lines.append(RehearsalLine("no database was found in the copied volumes, so no rows were compared", True))
     # A project may have a SQLite file for each of its customers.
     described = sorted((list(_describe_database(one)) for one in report.databases), key=_has_no_warning)
     lines += itertools.chain.from_iterable(described[:DATABASES_MAX])
@@ -56,11 +58,12 @@ def describe_report(report: Report, node: str, running_version: str, left_out: S
 
 def judge_report(report: Report, project: str) -> Iterator[Finding]:
     """Yield an error for a failure, and a hazard for each database that has lost data or could not be read."""
-    failures = [(migration.name, migration.failure) for migration in report.migrations]
-    failures += [(service.name, service.failure) for service in report.new if service.health is Health.FAILED]
-    for name, failure in failures:
-        if failure is not None:
-            yield Finding(Severity.ERROR, _describe_failure(name, failure), project)
+    for name, failure in _failures(report):
+        yield Finding(Severity.ERROR, _describe_failure(name, failure), project)
+    if report.uncopied and _has_found_no_database(report):
+        places = _quoted(list(report.uncopied))
+        message = f"the rehearsal found no database, and cannot tell whether data in {places} is lost"
+        yield Finding(Severity.HAZARD, visible(message), project)
     for database in report.databases:
         if isinstance(database, UnreadDatabase):
             message = f"the rehearsal cannot tell whether {database.name} loses data: {database.cause}"
@@ -70,6 +73,16 @@ def judge_report(report: Report, project: str) -> Iterator[Finding]:
             more = f" and {len(lost) - _NAMED_TABLES_MAX} more" if len(lost) > _NAMED_TABLES_MAX else ""
             message = f"in the rehearsal, this release deleted or overwrote data of {database.name} in {tables}{more}"
             yield Finding(Severity.HAZARD, visible(message), project)
+
+
+def _failures(report: Report) -> list[tuple[str, Failure]]:
+    failures = [(migration.name, migration.failure) for migration in report.migrations]
+    failures += [(service.name, service.failure) for service in report.new if service.health is Health.FAILED]
+    return [(name, failure) for name, failure in failures if failure is not None]
+
+
+def _has_found_no_database(report: Report) -> bool:
+    return not (report.databases or _failures(report))
 
 
 def loses_data(change: TableChange) -> bool:
