@@ -130,6 +130,15 @@ def test_lost_data_needs_a_yes_and_the_release_keeps_the_report(shop):
     assert {"text": line, "is_warning": True} in releases(shop)[0]["origin"]["rehearsal"]
 
 
+def test_an_unlogged_table_that_is_dropped_needs_a_yes_although_the_copy_lacks_its_rows(shop):
+    shop.sql("create unlogged table carts as select 1 as id")
+    shop.write_release("migrations.RunSQL('drop table carts')")
+    output = shop.manor("deploy", "--rehearse", status=1)
+    shop.sql("drop table carts")
+    assert "! db: the unlogged table `carts` is gone\n" in output
+    assert "! db: the copy lacked the rows of unlogged tables: `carts`\n" in output
+
+
 def test_the_running_release_is_checked_on_the_migrated_data(shop):
     shop.write_release('migrations.RenameField("Order", "note", "remark")', columns="remark")
     output = shop.manor(*REHEARSE_ONLY, "--yes")

@@ -39,6 +39,21 @@ def locked(*locks):
         (changed(is_gone=True, rows=0), "db: the table `orders` is gone, with 0 rows", None),
         (changed(gone_columns={"a": 1}), "! db: `orders`: the column `a` is gone, with 1 value", Severity.HAZARD),
         (changed(gone_columns={"a": 0}), "db: `orders`: the column `a` is gone, with 0 values", None),
+        (
+            changed(is_gone=True, rows=0, is_uncounted=True),
+            "! db: the unlogged table `orders` is gone",
+            Severity.HAZARD,
+        ),
+        (
+            changed(gone_columns={"a": 0}, rows=0, is_uncounted=True),
+            "! db: the unlogged table `orders` has lost `a`",
+            Severity.HAZARD,
+        ),
+        (
+            {"databases": [ComparedDatabase(name="db", tables=2, uncounted=("carts",))]},
+            "! db: the copy lacked the rows of unlogged tables: `carts`",
+            None,
+        ),
         (changed(deleted=2), "! db: `orders`: 2 of 3,000 rows deleted", Severity.HAZARD),
         (
             changed(rewritten=2, rewritten_columns=("a", "b")),

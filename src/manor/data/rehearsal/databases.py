@@ -152,4 +152,6 @@ class Observation:
             changes = self._inventory.find_changes(self._find_reader())
         except (ManorError, OSError) as error:
             return UnreadDatabase(self._name, str(error))
-        return ComparedDatabase(name=self._name, tables=len(self._inventory.tables), changes=changes, locks=locks)
+        tables = self._inventory.tables
+        uncounted = tuple(self._inventory.name_of(stored.selection.table) for stored in tables if stored.is_uncounted)
+        return ComparedDatabase(name=self._name, tables=len(tables), uncounted=uncounted, changes=changes, locks=locks)

@@ -47,6 +47,10 @@ class StoredTable(NamedTuple):
     file: Path
     rows: int
 
+    @property
+    def is_uncounted(self) -> bool:
+        return self.selection.table.is_unlogged and not self.rows
+
 
 class Inventory:
     """The rows that a database had at one time, in a new directory."""
@@ -73,7 +77,7 @@ class Inventory:
             before = stored.selection.table
             now = present.get((before.database, before.name))
             if now is None:
-                changes.append(TableChange(table=self.name_of(before), rows=stored.rows, is_gone=True))
+                changes.append(replace(self._without_change(stored), is_gone=True))
             elif not _is_untouched(before, now):
                 key, values = (
                     tuple(column for column in columns if column in now.columns)
@@ -82,10 +86,14 @@ class Inventory:
                 suspects.append(stored)
                 selections.append(Selection(now, key, values))
         for stored, after in zip(suspects, _store(reader, selections, self._directory / "after"), strict=True):
-            unchanged = TableChange(table=self.name_of(stored.selection.table), rows=stored.rows)
+            unchanged = self._without_change(stored)
             if (change := _compare(stored, after, unchanged)) != unchanged and not _holds_version(stored):
                 changes.append(change)
         return sorted(changes, key=lambda change: change.table)
+
+    def _without_change(self, stored: StoredTable) -> TableChange:
+        name = self.name_of(stored.selection.table)
+        return TableChange(table=name, rows=stored.rows, is_uncounted=stored.is_uncounted)
 
 
 def _is_untouched(before: Table, now: Table) -> bool:

@@ -103,6 +103,8 @@ class Table(Struct, frozen=True, kw_only=True):
     columns: tuple[str, ...]
     # These columns are the primary key.
     key: tuple[str, ...] = ()
+    # A crash empties such a table, so a copy of a running server's files lacks its rows.
+    is_unlogged: bool = False
     # The stamp changes whenever a row does. It is empty if the engine has no cheap way to tell.
     stamp: str = ""
     # With a stamp, each column has an id. It differs for a column that has taken another's name, or got another type.

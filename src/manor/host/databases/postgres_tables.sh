@@ -14,6 +14,7 @@ select format(
         'database', current_database(),
         'name', case nspname when 'public' then relname::text else nspname || '.' || relname end,
         'source', source,
+        'is_unlogged', relpersistence = 'u',
         'columns', coalesce(names, '{}'),
         'column_ids', coalesce(ids, '{}'),
         'key', array(

@@ -70,6 +70,8 @@ class TableChange(Struct, frozen=True, kw_only=True):
 
     table: str
     rows: int
+    # The table is unlogged, so the copy lacked its rows.
+    is_uncounted: bool = False
     is_gone: bool = False
     # These columns are gone, each with the number of its values that were not NULL.
     gone_columns: dict[str, int] = {}
@@ -92,6 +94,8 @@ class TableLock(Struct, frozen=True):
 class ComparedDatabase(Struct, frozen=True, kw_only=True, tag=True):
     name: str
     tables: int
+    # These tables are unlogged, so only their columns were compared.
+    uncounted: tuple[str, ...] = ()
     changes: list[TableChange] = []
     # This is None if the engine's locks were not watched.
     locks: list[TableLock] | None = None

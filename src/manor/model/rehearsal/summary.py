@@ -69,9 +69,8 @@ def judge_report(report: Report, project: str) -> Iterator[Finding]:
             message = f"the rehearsal cannot tell whether {database.name} loses data: {database.cause}"
             yield Finding(Severity.HAZARD, visible(message), project)
         elif isinstance(database, ComparedDatabase) and (lost := list(filter(loses_data, database.changes))):
-            tables = _quoted([change.table for change in lost[:_NAMED_TABLES_MAX]])
-            more = f" and {len(lost) - _NAMED_TABLES_MAX} more" if len(lost) > _NAMED_TABLES_MAX else ""
-            message = f"in the rehearsal, this release deleted or overwrote data of {database.name} in {tables}{more}"
+            tables = _name_tables([change.table for change in lost])
+            message = f"in the rehearsal, this release deleted or overwrote data of {database.name} in {tables}"
             yield Finding(Severity.HAZARD, visible(message), project)
 
 
@@ -86,6 +85,8 @@ def _has_found_no_database(report: Report) -> bool:
 
 
 def loses_data(change: TableChange) -> bool:
+    if change.is_uncounted:
+        return change.is_gone or bool(change.gone_columns)
     if change.is_gone:
         return change.rows > 0
     return bool(change.deleted or change.rewritten or any(change.gone_columns.values()))
@@ -111,8 +112,11 @@ def _describe_database(database: DatabaseResult) -> Iterator[RehearsalLine]:
             changes = sorted(database.changes, key=lambda change: not loses_data(change))
             lines = [RehearsalLine(f"{name}: {_describe_change(change)}", loses_data(change)) for change in changes]
             yield from _limited(name, lines)
+            if database.uncounted:
+                tables = _name_tables(database.uncounted)
+                yield RehearsalLine(f"{name}: the copy lacked the rows of unlogged tables: {tables}", True)
             if not changes:
-                tables = _count(database.tables, "table")
+                tables = _count(database.tables - len(database.uncounted), "table")
                 yield RehearsalLine(f"{name}: compared {tables}; no table, column or row is gone or rewritten")
 
 
@@ -134,6 +138,9 @@ def _describe_lock(lock: TableLock) -> str:
 
 
 def _describe_change(change: TableChange) -> str:
+    if change.is_uncounted:
+        gone = "is gone" if change.is_gone else f"has lost {_quoted(list(change.gone_columns))}"
+        return f"the unlogged table `{change.table}` {gone}"
     if change.is_gone:
         return f"the table `{change.table}` is gone, with {_count(change.rows, 'row')}"
     parts = [
@@ -169,6 +176,11 @@ def _seconds(seconds: float) -> str:
 
 def _count(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def _name_tables(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _NAMED_TABLES_MAX} more" if len(names) > _NAMED_TABLES_MAX else ""
+    return _quoted(names[:_NAMED_TABLES_MAX]) + more
 
 
 def _quoted(names: Sequence[str]) -> str:
