@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import select
 import socket
@@ -101,6 +102,9 @@ def run(
                 opened.callback(os.close, reader)
                 given.callback(os.close, writer)
                 os.fchmod(writer, 0o666)  # so that any user can open /dev/stdout
+                # A smaller pipe only makes the program wait more often.
+                with contextlib.suppress(OSError):
+                    fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, BLOCK_BYTES)
                 readers[reader] = consume
                 stdio.append(writer)
             connection = opened.enter_context(start(target, container, words, stdio))
