@@ -47,14 +47,19 @@ _CAPABILITY_VERSION: Final = 0x2008_0522
 
 def find_sqlite_files(volume: Path) -> list[str]:
     walk = os.fwalk(volume) if volume.exists() else ()
-    paths = (os.path.relpath(f"{directory}/{name}", volume) for directory, _, names, _ in walk for name in names)
-    return [path for path in paths if _is_sqlite(volume, path)]
+    return [
+        os.path.relpath(f"{directory}/{name}", volume)
+        for directory, _, names, descriptor in walk
+        for name in names
+        if _is_sqlite(descriptor, name)
+    ]
 
 
-def _is_sqlite(volume: Path, path: str) -> bool:
+def _is_sqlite(directory: int, name: str) -> bool:
     with contextlib.suppress(OSError):
-        has_pages = (volume / path).lstat().st_size % _PAGE_BYTES_MIN == 0
-        return has_pages and read_start(volume, path, len(SQLITE_HEADER)) == SQLITE_HEADER
+        size = os.lstat(name, dir_fd=directory).st_size
+        has_pages = size > 0 and size % _PAGE_BYTES_MIN == 0
+        return has_pages and read_start(directory, name, len(SQLITE_HEADER)) == SQLITE_HEADER
     return False
 
 
