@@ -33,6 +33,8 @@ from manor.lithos.validation.results import Instance, ResolvedProbe
 
 STOPS_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
+# The checks of a start become rarer with its age.
+_PROBE_INTERVAL_MIN_S: Final = 0.04
 _PROBE_INTERVAL_MAX_S: Final = 5.0
 
 
@@ -119,7 +121,7 @@ class ScratchContainer:
                     return f"it is not healthy after {age_s:.0f} s"
             elif age_s >= stays_up_s:
                 return None
-            await asyncio.sleep(min(max(POLL_S, age_s / 10), _PROBE_INTERVAL_MAX_S))
+            await asyncio.sleep(min(max(_PROBE_INTERVAL_MIN_S, age_s / 10), _PROBE_INTERVAL_MAX_S))
         return "it has exited"
 
     def await_exit(self) -> Ending:

@@ -59,7 +59,7 @@ def _supervise(connection: socket.socket, project: str, order: Order) -> Status:
         while (output := child.output()) is None:
             if (workspace.ROOT / project).exists() and (shortage := find_shortage(workspace.ROOT)):
                 break
-            if select.select([connection], [], [], _POLL_S)[0]:
+            if select.select([connection], [], [], _POLL_S)[0] and child.output() is None:
                 step = os.pread(step_file, _STEP_BYTES_MAX, 0).decode(errors="replace")
                 _respond(connection, Status(step=step.rstrip()))
     if output:

@@ -31,7 +31,7 @@ from manor.model.rehearsal.messages import Order, Report, Status
 from manor.model.rehearsal.planning import Observed, choose_node, plan_rehearsal
 from manor.model.rehearsal.summary import describe_report, judge_report
 
-_POLL_S: Final = 0.3
+_POLL_S: Final = 0.15
 _CLOSE_WITHIN_S: Final = 5.0
 _ROW: Final = "rehearsal"
 
