@@ -5,6 +5,7 @@ import sqlite3
 
 import pytest
 
+from manor.data.rehearsal import row_files
 from manor.data.rehearsal.databases import Observation, SqliteReader
 from manor.data.rehearsal.inventory import TableFiles
 from manor.model.rehearsal.messages import ComparedDatabase, TableChange, UnreadDatabase
@@ -26,7 +27,9 @@ def observe(tmp_path, before, migrate):
     return observation.finish()
 
 
-def test_each_kind_of_loss_is_found_and_nothing_else(tmp_path):
+@pytest.mark.parametrize("batch_bytes", [1, 50, 80, 1 << 16])
+def test_each_kind_of_loss_is_found_and_nothing_else(tmp_path, monkeypatch, batch_bytes):
+    monkeypatch.setattr(row_files, "_BATCH_BYTES", batch_bytes)
     result = observe(tmp_path, f"pragma journal_mode = wal; {tables.BEFORE}", tables.MIGRATION)
     assert result == ComparedDatabase(name="app", tables=16, changes=tables.CHANGES)
 
@@ -36,6 +39,12 @@ def test_without_its_key_a_table_is_compared_by_the_other_columns(tmp_path):
     migration = "create table u as select n from t where n > 1; drop table t; alter table u rename to t"
     changes = [TableChange(table="t", rows=3, gone_columns={"id": 3}, deleted=1)]
     assert observe(tmp_path, before, migration).changes == changes
+
+
+def test_rows_with_the_same_null_key_are_counted_one_by_one(tmp_path):
+    before = "create table t (id text primary key, n); insert into t values (null, 1), (null, 2), (null, 3), ('a', 4)"
+    changes = [TableChange(table="t", rows=4, deleted=1, rewritten=1, rewritten_columns=("n",))]
+    assert observe(tmp_path, before, "delete from t where n = 1; update t set n = 9 where n = 2").changes == changes
 
 
 def test_the_tables_of_a_search_index_are_left_out(tmp_path):

@@ -1,6 +1,7 @@
 """Which volumes are copied, and how. The copies of running databases are tested on a real node."""
 
 import contextlib
+import os
 import time
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from manor.data.backup.model import Target
 from manor.data.rehearsal import volumes
 from manor.model.schedule_parts import Schedule
 from manor.model.volumes.pin import VolumeLock, VolumePin
+from tests.waiting import wait_until
 
 SEGMENT_BYTES = 4096
 
@@ -32,15 +34,15 @@ def pin(host, **fields):
     return VolumePin(host=host, ts=1, confirmed=True, exists=True, **fields)
 
 
-def test_databases_come_first_and_a_stale_copy_is_not_used(tmp_path):
+def test_tables_count_twice_and_a_stale_copy_is_not_used(tmp_path):
     for name in ("assets", "moved", "rows"):
         (tmp_path / name).mkdir()
     (tmp_path / "rows/app.db").write_bytes(b"SQLite format 3\0".ljust(8192, b"\0"))
     node = node_with(tmp_path, assets=pin("a"), moved=pin("b"), rows=pin("a"))
     sources, uncopied = volumes.find_sources(node, "shop", ["assets", "moved", "new", "rows"])
     assert [(source.target.name, source.needed_bytes - source.size) for source in sources] == [
-        ("rows", 8192),
         ("assets", 0),
+        ("rows", 8192),
     ]
     assert uncopied == {"moved": "it is on b"}
 
@@ -74,14 +76,15 @@ def test_only_the_segments_since_the_checkpoint_are_needed(tmp_path):
 def test_postgres_is_copied_again_after_a_checkpoint(tmp_path, monkeypatch, checkpoints):
     target = node_with(tmp_path).target("shop/data")
     write_segment(target.path, 1, 1)
-    (target.path / "global").mkdir()
+    for name in ("global", "base"):
+        (target.path / name).mkdir()
     (target.path / "global/pg_control").write_bytes(b"0")
-    (target.path / "table").write_bytes(b"0")
+    (target.path / "base/table").write_bytes(b"0")
     find_segments, numbers = volumes.find_segments_since, iter(range(1, checkpoints + 1))
 
     def find_after_checkpoint(*arguments):
         if number := next(numbers, None):
-            for name in ("global/pg_control", "table"):
+            for name in ("global/pg_control", "base/table"):
                 (target.path / name).write_bytes(b"%d" % number)
         return find_segments(*arguments)
 
@@ -91,8 +94,50 @@ def test_postgres_is_copied_again_after_a_checkpoint(tmp_path, monkeypatch, chec
             volumes._copy_postgres(target, ".", tmp_path, tmp_path / "copy")
     else:
         volumes._copy_postgres(target, ".", tmp_path, tmp_path / "copy")
-        assert (tmp_path / "copy/table").read_bytes() == b"1"
+        assert (tmp_path / "copy/base/table").read_bytes() == b"1"
         assert [file.name for file in (tmp_path / "copy/pg_wal").iterdir()] == [f"{1:024X}"]
+
+
+@pytest.mark.system
+def test_plain_files_keep_their_owners_and_links(tmp_path):
+    (tmp_path / "data").mkdir(mode=0o750)
+    (tmp_path / "data/upload").write_text("photo")
+    (tmp_path / "data/link").symlink_to(tmp_path)
+    for name in ("data", "data/upload"):
+        os.chown(tmp_path / name, 100_033, 100_033)
+    [source], _ = volumes.find_sources(node_with(tmp_path, data=pin("a")), "shop", ["data"])
+    volumes.copy_volume(source, tmp_path, copy := tmp_path / "copy")
+    assert ((copy / "upload").read_text(), (copy / "link").readlink()) == ("photo", tmp_path)
+    assert (copy.stat().st_mode & 0o777, copy.stat().st_uid, (copy / "upload").stat().st_gid) == (
+        0o750,
+        100_033,
+        100_033,
+    )
+
+    (tmp_path / "blocked/upload").mkdir(parents=True)
+    with pytest.raises(ManorError, match=r"cannot copy the volume `data`: .*cannot overwrite directory"):
+        volumes.copy_volume(source, tmp_path, tmp_path / "blocked")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("is_postgres", [True, False])
+def test_the_copy_has_an_upload_that_arrives_while_a_database_is_copied(tmp_path, monkeypatch, is_postgres):
+    for name in ("assets", "rows", "work"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "assets/old").touch()
+    (tmp_path / "rows/app.db").write_bytes(b"SQLite format 3\0".ljust(8192, b"\0"))
+    copy = tmp_path / "work/volumes/assets"
+
+    def upload(*_):
+        wait_until(lambda: (copy / "old").exists() == is_postgres, "files that are copied beside PostgreSQL only")
+        (tmp_path / "assets/new").touch()
+
+    monkeypatch.setattr(volumes, "_find_postgres", lambda source: "." if is_postgres and source.has_database else None)
+    for name in ("_copy_postgres", "_copy_with_sqlite"):
+        monkeypatch.setattr(volumes, name, upload)
+    sources, _ = volumes.find_sources(node_with(tmp_path), "shop", ["assets", "rows"])
+    volumes.copy_volumes(sources, tmp_path / "work")
+    assert sorted(file.name for file in copy.iterdir()) == ["new", "old"]
 
 
 def test_nothing_is_frozen_once_the_pause_is_over(monkeypatch):

@@ -10,6 +10,7 @@ import shlex
 import subprocess
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -334,6 +335,35 @@ def test_its_lost_rows_are_found(machine, request, row, tmp_path):  # noqa: F811
     inventory = Inventory(reader, tmp_path / "inventory")
     run(tables.MIGRATION)
     assert inventory.find_changes(reader) == tables.CHANGES
+
+
+@pytest.mark.parametrize("row", [case("postgres")])
+def test_only_tables_whose_rows_may_have_changed_are_read_again(machine, request, row, tmp_path):  # noqa: F811
+    server = Server(machine, request, row)
+    reader, read_again = ServerReader(server.target, server.container, server.engine.rows), []
+
+    def run(*statements):
+        server.lithos.run(f"{row.client} {shlex.quote(';'.join(statements))}")
+
+    def read_rows(selections, write):
+        read_again.extend(one.table.name for one in selections if one.values)
+        reader.read_rows(selections, write)
+
+    names = ("grown", "widened", "frozen", "replaced", "retyped", "reloaded", "swapped", "spare", "part", "other_part")
+    run(*(f"create table {name} (id int primary key, n int); insert into {name} values (1, 1)" for name in names))
+    run("update spare set n = 2", "update other_part set n = 2")
+    run("create table parted (like part including all) partition by list (id)")
+    run("alter table parted attach partition part for values in (1)")
+    inventory = Inventory(reader, tmp_path / "inventory")
+    run("insert into grown values (2, 2)", "alter table widened add more int default 1")
+    run("delete from replaced", "insert into replaced values (1, 2)", "alter table retyped alter n type int using 2")
+    run("truncate reloaded", "copy reloaded from program 'echo 1,2' (format csv, freeze)")
+    run("drop table swapped", "alter table spare rename to swapped")
+    run("drop table part", "alter table parted attach partition other_part for values in (1)")
+    run("vacuum (full, freeze)")
+    changes = inventory.find_changes(SimpleNamespace(list_tables=reader.list_tables, read_rows=read_rows))
+    rewritten = [change.table for change in changes if change.rewritten]
+    assert read_again == rewritten == ["parted", "reloaded", "replaced", "retyped", "swapped"]
 
 
 @with_capability("check")

@@ -11,6 +11,7 @@ resources.py   whether the copy fits
 network.py     the copy's private network and its names
 services.py    starts, checks and replaces the copy's containers
 databases.py   observes each database before and after the release
-inventory.py   compares the rows of a database's tables
+inventory.py   stores the rows of a database's tables, and finds those that may have changed
+row_files.py   compares the rows of one table
 locks.py       sums up the samples of a server's locks
 """

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -31,6 +32,8 @@ from manor.model.rehearsal.messages import ComparedDatabase, DatabaseResult, Tab
 
 _FIRST_SAMPLE_WITHIN_S: Final = 30.0
 _POLL_S: Final = 0.02
+# A client writes 4 KiB at a time. To wake up for each would cost a third of the server's own work.
+_FILL_S: Final = 0.003
 
 
 class ServerReader(Struct, frozen=True):
@@ -46,10 +49,16 @@ class ServerReader(Struct, frozen=True):
         return _decode_tables(output)
 
     def read_rows(self, selections: Sequence[Selection], write: Callable[[bytes], object]) -> None:
+        def write_and_wait(block: bytes) -> None:
+            write(block)
+            if len(block) < inside.BLOCK_BYTES // 2:
+                time.sleep(_FILL_S)
+
         with tempfile.NamedTemporaryFile() as statements:
             statements.write("".join(map(self.rows.select, selections)).encode())
             statements.flush()
-            self._run(shell_command(self.rows.client, selections[0].table.database), write, Path(statements.name))
+            client = shell_command(self.rows.client, selections[0].table.database)
+            self._run(client, write_and_wait, Path(statements.name))
 
     def _run(self, words: Sequence[str], write: Callable[[bytes], object], source: Path) -> None:
         ended = inside.run(self.target, self.container, words, source=source, write=write)

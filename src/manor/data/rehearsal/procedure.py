@@ -14,10 +14,8 @@ from msgspec.structs import replace
 from manor.config.errors import ManorError
 from manor.config.polling import polls
 from manor.data.backup import databases, isolated
-from manor.data.backup.methods import find_other_engine
 from manor.data.backup.model import Target
 from manor.data.backup.node import Node
-from manor.data.backup.scratch_container import POLL_S
 from manor.data.rehearsal import resources, workspace
 from manor.data.rehearsal.databases import Observation, SqliteReader, find_server_reader
 from manor.data.rehearsal.inventory import Reader
@@ -30,7 +28,7 @@ from manor.data.rehearsal.services import (
     group_members,
     resolve_members,
 )
-from manor.data.rehearsal.volumes import Source, copy_volume, find_sources
+from manor.data.rehearsal.volumes import Source, copy_volumes, find_sources
 from manor.host.lithos_files.container import DataVolume, Persistent
 from manor.lithos.instance.host import Host, prepare
 from manor.lithos.master.bootstrap import read_master_config
@@ -39,6 +37,7 @@ from manor.model.rehearsal.messages import DatabaseResult, Health, Order, Report
 # On the migrated data, a service of the running release gets so many times as long as it took before, or the minimum.
 _SLOWER_START_MAX: Final = 3
 _RESTART_WITHIN_S_MIN: Final = 20.0
+_POLL_S: Final = 0.1
 
 ShowStep = Callable[[str], None]
 
@@ -66,10 +65,8 @@ def rehearse(project: str, order: Order, show_step: ShowStep) -> Report:
         _require_resources(host, project, order, sources)
 
         work = held.enter_context(workspace.created(project))
-        (work / "volumes").mkdir()
-        for source in sources:
-            show_step(f"copying {source.target.name}")
-            copy_volume(source, work, work / "volumes" / source.target.name)
+        show_step("copying the volumes")
+        copy_volumes(sources, work)
         report = Report(copied_bytes=sum(source.size for source in sources), uncopied=uncopied | _host_paths(members))
 
         network = PrivateNetwork(
@@ -184,7 +181,7 @@ class _Run:
             return result
         container = self.copy.containers[member.name]
         within_s = max(within_s, isolated.HEALTHY_WITHIN_S)
-        for _ in polls(within_s, POLL_S):
+        for _ in polls(within_s, _POLL_S):
             if not container.is_running:
                 return ServiceResult(
                     member.name, Health.FAILED, describe_failure(container, str(container.await_exit()))
@@ -239,7 +236,7 @@ class _Run:
             for directory, engine in source.servers.items():
                 if engine.rows is None:
                     yield UnsupportedDatabase(self._name_database(source, directory), engine.name)
-            if (other := find_other_engine(self._copy_of(source).path)) is not None and not other.is_schemaless:
+            if (other := source.other_engine) is not None and not other.is_schemaless:
                 yield UnsupportedDatabase(source.target.name, other.name)
 
     def _name_database(self, source: Source, directory: str) -> str:

@@ -7,7 +7,7 @@
 | only other files  | as it is                                                                       |
 
 A server whose files change too fast for that is dumped, and the dump is loaded.
-Volumes with a database come first, so that the copy has every upload that one of its rows names.
+The last pass over the other volumes comes after the databases, so that the copy has every upload that a row names.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import re
 import stat
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +35,7 @@ from manor.data.backup.methods import find_other_engine
 from manor.data.backup.model import BackupFailed, Restored, Target
 from manor.data.backup.node import Node
 from manor.data.backup.split_databases import find_outside_parts
+from manor.data.backup.volume_mount import mount_privately
 from manor.data.rehearsal.workspace import job_of
 from manor.host.databases.capabilities import Engine
 from manor.host.databases.sqlite import find_sqlite_files
@@ -45,6 +47,7 @@ from manor.host.volumes.disk.volume import Volume
 # With the time to thaw, a request waits for less than a second.
 PAUSE_MAX_S: Final = 0.8
 _WITHOUT_WAL: Final = "--exclude=pg_wal/" + "[0-9A-F]" * 24
+_DELETED: Final = b"No such file"
 
 
 class Source(Struct, frozen=True):
@@ -57,6 +60,12 @@ class Source(Struct, frozen=True):
     servers: Mapping[str, Engine]
     running: list[VolumeServer]
     sqlite_files: list[str]
+    # manor does not know the files of this engine.
+    other_engine: Engine | None
+
+    @property
+    def has_database(self) -> bool:
+        return bool(self.servers or self.sqlite_files or self.other_engine)
 
     @property
     def needed_bytes(self) -> int:
@@ -65,7 +74,7 @@ class Source(Struct, frozen=True):
 
 
 def find_sources(node: Node, project: str, names: Iterable[str]) -> tuple[list[Source], dict[str, str]]:
-    """Return the volumes to copy, databases first, and why each other one that has data is not. Raises ManorError."""
+    """Return the volumes to copy, and why each other one that has data is not. Raises ManorError."""
     sources, uncopied = [], {}
     pins = node.schedule().pins
     for name in sorted(names):
@@ -81,7 +90,7 @@ def find_sources(node: Node, project: str, names: Iterable[str]) -> tuple[list[S
             sources.append(_inspect(target))
         elif pin is not None and pin.has_existed:
             raise ManorError(f"the volume `{name}` is missing from {path.parent}; see `manor status`")
-    return sorted(sources, key=lambda source: not (source.servers or source.sqlite_files)), uncopied
+    return sources, uncopied
 
 
 def _inspect(target: Target) -> Source:
@@ -90,7 +99,33 @@ def _inspect(target: Target) -> Source:
     if parts := find_outside_parts(path, running):
         cause = f"the database in `{target.name}` keeps {parts[0]} outside that volume"
         raise ManorError(f"{cause}; move it inside, or deploy without a rehearsal")
-    return Source(target, Volume(path).size(), sum(table_sizes(path)), servers, running, find_sqlite_files(path))
+    sqlite_files = find_sqlite_files(path)
+    tables_size = sum(table_sizes(path, with_sqlite=bool(sqlite_files)))
+    return Source(target, Volume(path).size(), tables_size, servers, running, sqlite_files, find_other_engine(path))
+
+
+def copy_volumes(sources: Sequence[Source], work: Path) -> None:
+    """Copy the volumes to `work/volumes`. Raises ManorError, OSError."""
+    (work / "volumes").mkdir()
+    plain = [source for source in sources if not source.has_database]
+    unpaused = [source for source in sources if _find_postgres(source) is not None]
+
+    def copy(source: Source) -> None:
+        copy_volume(source, work, work / "volumes" / source.target.name)
+
+    # Other copying would prolong a pause, so nothing runs beside these.
+    for source in sources:
+        if source not in plain and source not in unpaused:
+            copy(source)
+    with ThreadPoolExecutor(1) as pool:
+        first_pass = pool.map(copy, plain)
+        for source in unpaused:
+            copy(source)
+        list(first_pass)
+    # A row may name a file that was uploaded meanwhile.
+    if unpaused:
+        for target in (source.target for source in plain):
+            _require_copied(target, paused_copy.run_rsync(target, work, work / "volumes" / target.name, None, None))
 
 
 def copy_volume(source: Source, work: Path, copy: Path) -> None:
@@ -99,10 +134,12 @@ def copy_volume(source: Source, work: Path, copy: Path) -> None:
     try:
         if (directory := _find_postgres(source)) is not None:
             _copy_postgres(target, directory, work, copy)
-        elif source.servers or find_other_engine(target.path) is not None:
+        elif source.servers or source.other_engine:
             paused_copy.copy_paused(target, work, copy, None, strict_pause_s=PAUSE_MAX_S)
+        elif source.sqlite_files:
+            _copy_with_sqlite(target, source.sqlite_files, work, copy)
         else:
-            _copy_files(target, source.sqlite_files, work, copy)
+            _copy_tree(target, ".", work, copy)
     except paused_copy.CannotCopy as error:
         if not source.servers:
             raise ManorError(f"volume `{target.name}`: {error.reason}; try again when it gets fewer writes") from error
@@ -129,11 +166,25 @@ def _load_dump(source: Source, directory: Path, reason: BackupFailed) -> Path:
     return data
 
 
-def _copy_files(target: Target, sqlite_files: Sequence[str], work: Path, copy: Path) -> None:
+def _copy_tree(target: Target, path: str, work: Path, copy: Path) -> None:
+    """Copy a directory of the volume for the first time. `cp` is twice as fast as rsync, and can make reflinks."""
+    (copy / path).parent.mkdir(parents=True, exist_ok=True)
+    done = subprocess.run(
+        ["cp", "--archive", "--reflink=auto", "--no-target-directory", Path("files", path), copy / path],
+        env={"PATH": os.defpath, "LC_ALL": "C"},
+        capture_output=True,
+        preexec_fn=lambda: mount_privately(target.path, work),
+    )
+    # Files may be deleted meanwhile.
+    errors = b"\n".join(line for line in done.stderr.splitlines() if _DELETED not in line)
+    if done.returncode != 0 and (errors or done.returncode < 0):
+        raise ManorError(f"cannot copy the volume `{target.name}`: {first_errors(errors) or '`cp` was killed'}")
+
+
+def _copy_with_sqlite(target: Target, sqlite_files: Sequence[str], work: Path, copy: Path) -> None:
     """Copy the SQLite databases in a pause, and then the other files without one."""
     paths = paused_copy.with_sqlite_logs(sqlite_files)
-    if paths:
-        paused_copy.copy_paused(target, work, copy, paths, strict_pause_s=PAUSE_MAX_S)
+    paused_copy.copy_paused(target, work, copy, paths, strict_pause_s=PAUSE_MAX_S)
     excludes = map(_exclude, [*paths, *(f"{path}-shm" for path in sqlite_files)])
     _require_copied(target, paused_copy.run_rsync(target, work, copy, None, None, *excludes))
 
@@ -161,10 +212,15 @@ def _copy_postgres(target: Target, directory: str, work: Path, copy: Path) -> No
 
     A new checkpoint lets the server recycle that WAL. So after one, another pass copies the files that have changed.
     """
-    for _ in range(paused_copy.PASSES):
+    tables = os.path.normpath(f"{directory}/base")
+    for number in range(paused_copy.PASSES):
         control = wal_files.read_control(target.path, directory)
         settled = paused_copy.settled_files(paused_copy.list_files(target.path))
-        _require_copied(target, paused_copy.run_rsync(target, work, copy, None, None, _WITHOUT_WAL))
+        excludes = [_WITHOUT_WAL]
+        if number == 0:
+            _copy_tree(target, tables, work, copy)
+            excludes.append(_exclude(tables))
+        _require_copied(target, paused_copy.run_rsync(target, work, copy, None, None, *excludes))
         segments = find_segments_since(target.path, directory, control.redo)
         _require_copied(target, paused_copy.run_rsync(target, work, copy, segments, None, "--ignore-times"))
         if wal_files.read_control(target.path, directory) == control:
@@ -188,7 +244,7 @@ def find_segments_since(volume: Path, directory: str, position: int) -> list[str
 
 def _require_copied(target: Target, done: subprocess.CompletedProcess[bytes]) -> None:
     """Raise ManorError unless rsync has copied all files that were not deleted meanwhile."""
-    errors = [line for line in done.stderr.splitlines() if line.startswith(b"rsync: ") and b"No such file" not in line]
+    errors = [line for line in done.stderr.splitlines() if line.startswith(b"rsync: ") and _DELETED not in line]
     if done.returncode != 0 and (errors or done.returncode not in paused_copy.RSYNC_FILES_CHANGED):
         raise ManorError(f"cannot copy the volume `{target.name}`: {first_errors(done.stderr)}")
 

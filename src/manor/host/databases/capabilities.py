@@ -105,7 +105,9 @@ class Table(Struct, frozen=True, kw_only=True):
     key: tuple[str, ...] = ()
     # A crash empties such a table, so a copy of a running server's files lacks its rows.
     is_unlogged: bool = False
-    # The stamp changes whenever a row does. It is empty if the engine has no cheap way to tell.
+    # This is a source with one row, whose `count` is that of the rows which nobody has written since this listing.
+    # It is empty if the engine cannot tell, and valid only while the table has the same `stamp`.
+    untouched: str = ""
     stamp: str = ""
     # With a stamp, each column has an id. It differs for a column that has taken another's name, or got another type.
     column_ids: tuple[str, ...] = ()

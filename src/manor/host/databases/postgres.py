@@ -293,11 +293,11 @@ def _unquote(word: str) -> str:
 
 
 def _select(selection: Selection) -> str:
-    def as_text(column: str) -> str:
-        return '"' + column.replace('"', '""') + '"::text'
+    def quoted(column: str) -> str:
+        return '"' + column.replace('"', '""') + '"'
 
-    checksums = (f'hashtext({as_text(column)} collate "C")' for column in selection.values)
-    fields = ", ".join([*map(as_text, selection.key), *checksums, "0"])
+    checksums = (f'hashtext({quoted(column)}::text collate "C")' for column in selection.values)
+    fields = ", ".join([*map(quoted, selection.key), *checksums, "0"])
     return f"copy (select {fields} from {selection.table.source}) to stdout (null ''); select '';\n"
 
 
