@@ -354,16 +354,18 @@ def test_only_tables_whose_rows_may_have_changed_are_read_again(machine, request
     run("update spare set n = 2", "update other_part set n = 2")
     run("create table parted (like part including all) partition by list (id)")
     run("alter table parted attach partition part for values in (1)")
+    run("select lo_from_bytea(1, 'a')", "select lo_from_bytea(2, 'b')")
     inventory = Inventory(reader, tmp_path / "inventory")
     run("insert into grown values (2, 2)", "alter table widened add more int default 1")
     run("delete from replaced", "insert into replaced values (1, 2)", "alter table retyped alter n type int using 2")
     run("truncate reloaded", "copy reloaded from program 'echo 1,2' (format csv, freeze)")
     run("drop table swapped", "alter table spare rename to swapped")
     run("drop table part", "alter table parted attach partition other_part for values in (1)")
+    run("select lo_unlink(1)")
     run("vacuum (full, freeze)")
     changes = inventory.find_changes(SimpleNamespace(list_tables=reader.list_tables, read_rows=read_rows))
-    rewritten = [change.table for change in changes if change.rewritten]
-    assert read_again == rewritten == ["parted", "reloaded", "replaced", "retyped", "swapped"]
+    changed = [change.table for change in changes if change.rewritten or change.deleted]
+    assert sorted(read_again) == changed == ["parted", "pg_largeobject", "reloaded", "replaced", "retyped", "swapped"]
 
 
 @with_capability("check")

@@ -67,7 +67,11 @@ def rehearse(project: str, order: Order, show_step: ShowStep) -> Report:
         work = held.enter_context(workspace.created(project))
         show_step("copying the volumes")
         copy_volumes(sources, work)
-        report = Report(copied_bytes=sum(source.size for source in sources), uncopied=uncopied | _host_paths(members))
+        report = Report(
+            copied_bytes=sum(source.size for source in sources),
+            uncopied=uncopied | _host_paths(members),
+            file_volumes=tuple(source.target.name for source in sources if not (source.servers or source.other_engine)),
+        )
 
         network = PrivateNetwork(
             host.config.overlay_addresses, group_members(members, order.host_names), order.host_names

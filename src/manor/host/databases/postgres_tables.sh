@@ -1,5 +1,6 @@
 #!/bin/sh -e
 # Prints a line of JSON for each table of each database. A partition counts as part of its table.
+# Of the system's tables, only that with the large objects has users' data.
 # Every write gives a row the id of its transaction, `xmin`, so a row that is older than all running transactions is
 # untouched. Such ids mean nothing in another server or table, so the stamp names both.
 . ./postgres_login.sh
@@ -10,7 +11,7 @@ printf '%s\n' "$names" | while IFS= read -r name; do
     PGDATABASE=$name sql <<'SQL' || exit 1
 select jsonb_build_object(
     'database', current_database(),
-    'name', case nspname when 'public' then relname::text else nspname || '.' || relname end,
+    'name', case when nspname in ('public', 'pg_catalog') then relname::text else nspname || '.' || relname end,
     'source', source,
     'is_unlogged', relpersistence = 'u',
     'columns', coalesce(names, '{}'),
@@ -43,6 +44,7 @@ lateral (
     from parts, pg_database as base where datname = current_database()
 ) as parts (part_ids)
 where relkind in ('r', 'p') and not relispartition and nspname !~ '^(pg_|information_schema$)'
+    or relname = 'pg_largeobject' and pg_relation_size(class.oid) > 0 and has_table_privilege(class.oid, 'select')
 order by nspname, relname;
 SQL
 done

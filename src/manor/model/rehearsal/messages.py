@@ -122,6 +122,8 @@ class Report(Struct, frozen=True, kw_only=True):
     copied_bytes: int
     # These volumes and host directories were empty in the copy, each for this reason.
     uncopied: dict[str, str] = {}
+    # These volumes belong to no database server. Only their SQLite files are compared.
+    file_volumes: tuple[str, ...] = ()
     migrations: list[MigrationResult] = []
     new: list[ServiceResult] = []
     databases: list[DatabaseResult] = []
