@@ -256,6 +256,13 @@ def test_mariadb_and_a_service_that_migrates_its_sqlite_file_are_compared(shop, 
     for database in ("db", "files/app.db"):
         assert f"! {database}: `t`: 1 of 3 rows deleted; 1 of 3 rows rewritten in `n`\n" in output
     assert "on the migrated data: app, db became healthy" in output
+
+    # The rule also covers a project whose only migration is in a start command.
+    undeclared = re.sub(r"\{ migrate: .*", "[db]", re.sub(r"  migrate:\n(    .*\n)+", "", NOTES))
+    (project / "compose.yaml").write_text(undeclared.replace("{ files:", "{ rehearse: true, files:"))
+    assert "! files/app.db: the table `t` is gone, with 3 rows\n" in deploy(
+        "drop table t", "--remove-orphans", status=1
+    )
     assert "delete from" not in shop.user.manor(project, "exec", "-T", "app", "busybox", "cat", "/app/main.py")
 
     shop.user.manor(project, "down", "--yes")

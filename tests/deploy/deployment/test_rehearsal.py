@@ -4,7 +4,7 @@ from manor.config.errors import ConfigError
 from manor.config.findings import Severity
 from manor.deploy.compose.update_options import has_rehearsal_rule
 from manor.deploy.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep
-from manor.deploy.deployment.rehearsal import judge_missing_release, needs_rehearsal
+from manor.deploy.deployment.rehearsal import judge_missing_release, may_migrate
 from manor.deploy.deployment.state import ProjectState
 from tests.deploy.compose.test_compiler import Compiled
 
@@ -13,18 +13,16 @@ COMPOSE = "services: { web: { image: x } }\n"
 
 
 @pytest.mark.parametrize(
-    ("plan", "if_asked", "by_rule"),
+    ("plan", "expected"),
     [
-        (Plan("shop", ReleaseStep(), MIGRATION), True, True),
-        (Plan("shop", None, MIGRATION), True, True),
-        (Plan("shop", ReleaseStep()), True, False),
-        (Plan("shop"), False, False),
+        (Plan("shop", ReleaseStep(), MIGRATION), True),
+        (Plan("shop", None, MIGRATION), True),
+        (Plan("shop", ReleaseStep()), True),
+        (Plan("shop"), False),
     ],
 )
-def test_the_rule_applies_only_to_migrations(plan, if_asked, by_rule):
-    assert needs_rehearsal(plan, is_asked=True, has_rule=False) is if_asked
-    assert needs_rehearsal(plan, is_asked=False, has_rule=True) is by_rule
-    assert not needs_rehearsal(plan, is_asked=False, has_rule=False)
+def test_a_release_may_migrate_without_declaring_it(plan, expected):
+    assert may_migrate(plan) is expected
 
 
 @pytest.mark.parametrize(("volumes", "severity"), [((), Severity.NOTICE), (("data",), Severity.HAZARD)])

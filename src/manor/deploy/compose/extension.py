@@ -71,7 +71,7 @@ class UpdateOptions(_Keys, frozen=True, kw_only=True):
 class ProjectExtension(_Keys, frozen=True, kw_only=True):
     update: UpdateOptions | None = None
     env: Annotated[Literal["local", "cluster"], "Where a deployment finds .env and other private files."] = "local"
-    rehearse: Annotated[bool, "Tries each release with a migration on a copy of the data first."] = False
+    rehearse: Annotated[bool, "Tries each release on a copy of the data first."] = False
     override: Annotated[bool | None, "Whether a deployment reads compose.override.yaml."] = None
     files: Annotated[list[str], "Mounted paths whose files come with each release."] = []
     data: Annotated[list[str], "Mounted directories that stay on the node, and get no files from the project."] = []

@@ -62,7 +62,7 @@ def with_update_options(role: RoleEntry, project: Project, diagnostics: Diagnost
 
 
 def has_rehearsal_rule(project: Project) -> bool:
-    """Return whether each release with a migration is to be rehearsed. Raises ValueError."""
+    """Return whether each release is to be rehearsed. Raises ValueError."""
     extension = project.data.get("x-manor")
     return isinstance(extension, dict) and parse_boolean(str(extension.get("rehearse", False)))
 

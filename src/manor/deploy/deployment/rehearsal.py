@@ -43,7 +43,7 @@ class _Opened(msgspec.Struct):
 def rehearse(session: Session, change: Change, plan: Plan, options: DeployOptions, review: Review) -> Plan:
     """Rehearse a plan if it needs that, and return it with the report in its release. Raises ManorError."""
     release = change.built
-    if release is None or not needs_rehearsal(plan, is_asked=options.rehearse, has_rule=release.has_rehearsal_rule):
+    if release is None or not (options.rehearse or release.has_rehearsal_rule) or not may_migrate(plan):
         return plan
     state = fetch_state(session.connection, release.name, change.role, release.spec)
     if not state.has_release:
@@ -73,11 +73,9 @@ def rehearse(session: Session, change: Change, plan: Plan, options: DeployOption
     return replace(plan, release=replace(plan.release, built=_with_report(plan.release.built, lines)))
 
 
-def needs_rehearsal(plan: Plan, *, is_asked: bool, has_rule: bool) -> bool:
-    """Return whether a plan is rehearsed. Without a new release, it may still run migrations on restored data."""
-    if plan.services_to(Action.RUN_JOB):
-        return is_asked or has_rule
-    return is_asked and plan.release is not None
+def may_migrate(plan: Plan) -> bool:
+    """Return whether a plan has migrations, as after a restore, or a release. A service may migrate when it starts."""
+    return plan.release is not None or bool(plan.services_to(Action.RUN_JOB))
 
 
 def judge_missing_release(state: ProjectState) -> Finding:
