@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -244,9 +245,11 @@ class _Run:
                 yield UnsupportedDatabase(source.target.name, other.name)
 
     def _name_database(self, source: Source, directory: str) -> str:
-        """Return the name of a server's service, or its place if the volume has several."""
-        services = [name for name, volume in self.order.databases.items() if volume == source.target.name]
-        return services[0] if len(services) == len(source.servers) == 1 else f"{source.target.name}/{directory}"
+        """Return the name of a server's service in the new release, or its place if the volume has several."""
+        services = [one.name for one in self.order.new if self.order.databases.get(one.name) == source.target.name]
+        if len(services) == len(source.servers) == 1:
+            return services[0]
+        return os.path.normpath(f"{source.target.name}/{directory}")
 
 
 def _has_failed(services: Sequence[ServiceResult]) -> bool:
