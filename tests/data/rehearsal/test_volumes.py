@@ -129,7 +129,7 @@ def test_the_copy_has_an_upload_that_arrives_while_a_database_is_copied(tmp_path
     copy = tmp_path / "work/volumes/assets"
 
     def upload(*_):
-        wait_until(lambda: (copy / "old").exists() == is_postgres, "files that are copied beside PostgreSQL only")
+        wait_until((copy / "old").exists, "the first pass over the uploads")
         (tmp_path / "assets/new").touch()
 
     monkeypatch.setattr(volumes, "_find_postgres", lambda source: "." if is_postgres and source.has_database else None)

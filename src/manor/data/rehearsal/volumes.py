@@ -47,7 +47,8 @@ from manor.host.volumes.disk.volume import Volume
 # With the time to thaw, a request waits for less than a second.
 PAUSE_MAX_S: Final = 0.8
 _WITHOUT_WAL: Final = "--exclude=pg_wal/" + "[0-9A-F]" * 24
-_DELETED: Final = b"No such file"
+# `cp` and rsync leave out a file that was deleted or replaced meanwhile.
+_CHANGED_MEANWHILE: Final = re.compile(b"No such file|replaced while being copied")
 
 
 class Source(Struct, frozen=True):
@@ -113,19 +114,17 @@ def copy_volumes(sources: Sequence[Source], work: Path) -> None:
     def copy(source: Source) -> None:
         copy_volume(source, work, work / "volumes" / source.target.name)
 
-    # Other copying would prolong a pause, so nothing runs beside these.
-    for source in sources:
-        if source not in plain and source not in unpaused:
-            copy(source)
     with ThreadPoolExecutor(1) as pool:
         first_pass = pool.map(copy, plain)
         for source in unpaused:
             copy(source)
         list(first_pass)
-    # A row may name a file that was uploaded meanwhile.
-    if unpaused:
-        for target in (source.target for source in plain):
-            _require_copied(target, paused_copy.run_rsync(target, work, work / "volumes" / target.name, None, None))
+    # Other copying would prolong a pause. SQLite comes last, because its volume often has the uploads too.
+    for source in sorted(sources, key=lambda source: bool(source.sqlite_files)):
+        if source.has_database and source not in unpaused:
+            copy(source)
+    for target in (source.target for source in plain):
+        _require_copied(target, paused_copy.run_rsync(target, work, work / "volumes" / target.name, None, None))
 
 
 def copy_volume(source: Source, work: Path, copy: Path) -> None:
@@ -175,8 +174,7 @@ def _copy_tree(target: Target, path: str, work: Path, copy: Path) -> None:
         capture_output=True,
         preexec_fn=lambda: mount_privately(target.path, work),
     )
-    # Files may be deleted meanwhile.
-    errors = b"\n".join(line for line in done.stderr.splitlines() if _DELETED not in line)
+    errors = b"\n".join(line for line in done.stderr.splitlines() if not _CHANGED_MEANWHILE.search(line))
     if done.returncode != 0 and (errors or done.returncode < 0):
         raise ManorError(f"cannot copy the volume `{target.name}`: {first_errors(errors) or '`cp` was killed'}")
 
@@ -244,7 +242,8 @@ def find_segments_since(volume: Path, directory: str, position: int) -> list[str
 
 def _require_copied(target: Target, done: subprocess.CompletedProcess[bytes]) -> None:
     """Raise ManorError unless rsync has copied all files that were not deleted meanwhile."""
-    errors = [line for line in done.stderr.splitlines() if line.startswith(b"rsync: ") and _DELETED not in line]
+    lines = done.stderr.splitlines()
+    errors = [line for line in lines if line.startswith(b"rsync: ") and not _CHANGED_MEANWHILE.search(line)]
     if done.returncode != 0 and (errors or done.returncode not in paused_copy.RSYNC_FILES_CHANGED):
         raise ManorError(f"cannot copy the volume `{target.name}`: {first_errors(done.stderr)}")
 
