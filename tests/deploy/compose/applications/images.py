@@ -23,6 +23,7 @@ ORDERS = HERE.parents[3] / "examples/orders"
 ORDERS_IMAGES = ("python:3.11-slim", "nginx:1.28.0", "postgres:17.5", "rabbitmq:4.1.0")
 STOREFRONT = ORDERS.with_name("storefront")
 NODE = Path(shutil.which("node")).resolve().parents[1]
+NPM = (NODE / "bin/node", NODE / "lib/node_modules/npm/bin/npm-cli.js")
 
 MARIADB_CONFIG = """
 [client-server]
@@ -194,33 +195,43 @@ def write_python_with_pip(place, *more_layers):
     write_python(place, system, modules, own, *more_layers, requirements=ORDERS / "requirements.txt")
 
 
-def write_node(place, *more_layers):
-    """Its npm is offline, and has the packages of examples/storefront in its cache. `sh` is dash, as in `slim`."""
-    npm = [NODE / "bin/node", NODE / "lib/node_modules/npm/bin/npm-cli.js"]
-    registry = subprocess.run([*npm, "config", "get", "registry"], capture_output=True, text=True, check=True).stdout
-
-    def download(directory):
-        project = directory / "project"
-        project.mkdir(parents=True)
-        for name in ("package.json", "package-lock.json"):
-            shutil.copy(STOREFRONT / name, project)
-        subprocess.run([*npm, "ci", "--ignore-scripts", "--cache", directory / ".npm"], cwd=project, check=True)
-        shutil.rmtree(project)
-
-    digest = hashlib.sha256(registry.encode() + (STOREFRONT / "package-lock.json").read_bytes())
-    packages = cached_directory(f"npm-{digest.hexdigest()[:12]}", download)
-    own = layer(
-        "bin/sh -> dash",
-        "usr/bin/env -> /bin/busybox",
-        "usr/local/bin/npm -> ../lib/node_modules/npm/bin/npm-cli.js",
-        _text("usr/local/etc/npmrc", f"offline=true\naudit=false\nupdate-notifier=false\nregistry={registry}"),
-    )
-    layers = [
+def node_layers():
+    """This machine's Node.js and npm. `sh` is dash, as in `slim`."""
+    npm = "usr/local/bin/npm -> ../lib/node_modules/npm/bin/npm-cli.js"
+    return [
         *_base_layers("node", 1000, "/home/node"),
         files_layer(NODE, "bin/node", "lib/node_modules/npm", into="usr/local/"),
         files_layer(Path("/"), "bin/dash", "usr/lib/*-linux-gnu/librt.so.?", "usr/lib/*-linux-gnu/libresolv.so.?"),
-        files_layer(packages, ".npm/_cacache", into="root/"),
-        own,
+        layer("bin/sh -> dash", "usr/bin/env -> /bin/busybox", npm),
+    ]
+
+
+def _npm_registry():
+    return subprocess.run([*NPM, "config", "get", "registry"], capture_output=True, text=True, check=True).stdout
+
+
+def cached_npm_install(project, *, keeps):
+    """Return a directory in which `npm ci` has installed a project's packages. It `keeps` `.npm` or `node_modules`."""
+
+    def install(directory):
+        directory.mkdir()
+        for name in ("package.json", "package-lock.json"):
+            shutil.copy(project / name, directory)
+        subprocess.run([*NPM, "ci", "--ignore-scripts", "--cache", directory / ".npm"], cwd=directory, check=True)
+        for name in {".npm", "node_modules"} - {keeps}:
+            shutil.rmtree(directory / name)
+
+    digest = hashlib.sha256(_npm_registry().encode() + (project / "package-lock.json").read_bytes())
+    return cached_directory(f"{keeps.lstrip('.')}-{digest.hexdigest()[:12]}", install)
+
+
+def write_node(place, *more_layers):
+    """Its npm is offline, and has the packages of examples/storefront in its cache."""
+    settings = f"offline=true\naudit=false\nupdate-notifier=false\nregistry={_npm_registry()}"
+    layers = [
+        *node_layers(),
+        files_layer(cached_npm_install(STOREFRONT, keeps=".npm"), ".npm/_cacache", into="root/"),
+        layer(_text("usr/local/etc/npmrc", settings)),
         *more_layers,
     ]
     write_layout(place, layers, history=[{"created": "2026-01-01T00:00:00Z"}] * len(layers), Env=[PATH])
