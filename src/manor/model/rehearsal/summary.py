@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from manor.config.display import format_size
-from manor.config.errors import visible
+from manor.config.errors import name_first, visible
 from manor.config.findings import Finding, Severity
 from manor.model.origin import RehearsalLine
 from manor.model.rehearsal.messages import (
@@ -181,8 +181,7 @@ def _count(number: int, noun: str) -> str:
 
 
 def _name_tables(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _NAMED_TABLES_MAX} more" if len(names) > _NAMED_TABLES_MAX else ""
-    return _quoted(names[:_NAMED_TABLES_MAX]) + more
+    return name_first([f"`{name}`" for name in names], _NAMED_TABLES_MAX)
 
 
 def _quoted(names: Sequence[str]) -> str:
