@@ -147,7 +147,7 @@ def test_the_running_release_is_checked_on_the_migrated_data(shop):
     output = shop.manor(*REHEARSE_ONLY, "--yes")
     assert "- the new release: db, web became healthy" in output
     assert re.search(r"! v\S+ on the migrated data: web failed: it is not healthy after", output)
-    assert "status 1: its output may have secrets, so it is not shown\n" in output
+    assert "status 1: its output may have secrets, so it is not shown" in output
 
 
 def test_too_little_disk_space_is_refused_before_the_copy(shop):
@@ -248,7 +248,8 @@ def test_mariadb_and_a_service_that_migrates_its_sqlite_file_are_compared(shop, 
     def deploy(statements, *options, status):
         (project / ".env").write_text(f"STATEMENTS='{statements}'")
         (project / "app/main.py").write_text(NOTES_APP.replace("STATEMENTS", statements))
-        return shop.user.complete(project, "deploy", *options, status=status).stdout
+        done = shop.user.complete(project, "deploy", *options, status=status)
+        return done.stdout + done.stderr
 
     create = "create table if not exists t (id int primary key, n int); replace into t values (1, 1), (2, 2), (3, 3)"
     deploy(create, status=0)
@@ -260,9 +261,8 @@ def test_mariadb_and_a_service_that_migrates_its_sqlite_file_are_compared(shop, 
     # The rule also covers a project whose only migration is in a start command.
     undeclared = re.sub(r"\{ migrate: .*", "[db]", re.sub(r"  migrate:\n(    .*\n)+", "", NOTES))
     (project / "compose.yaml").write_text(undeclared.replace("{ files:", "{ rehearse: true, files:"))
-    assert "! files/app.db: the table `t` is gone, with 3 rows\n" in deploy(
-        "drop table t", "--remove-orphans", status=1
-    )
+    output = deploy("drop table t", "--remove-orphans", status=1)
+    assert "! files/app.db: the table `t` is gone, with 3 rows\n" in output
     assert "delete from" not in shop.user.manor(project, "exec", "-T", "app", "busybox", "cat", "/app/main.py")
 
     shop.user.manor(project, "down", "--yes")
