@@ -74,16 +74,19 @@ def test_a_deployer_tries_a_migration_on_an_isolated_copy_while_orders_go_on(sho
     code = ON_THE_COPY.replace("ADDRESS", shop.user.cluster.address(NODE)).replace("PORT", str(PORT))
     shop.write_release(f"migrations.RunPython(look_around), migrations.RunSQL({LOCK!r})", code=code)
     before = releases(shop)
-    with shop.customers() as (durations, errors), monkeypatch.context() as patch:
-        wait_until(lambda: durations, "the first order")
+    with shop.customers() as traffic, monkeypatch.context() as patch:
+        wait_until(lambda: traffic.responses, "the first order")
         patch.setenv("MANOR_TOKEN", shop.token)
+        # Without SSH, the command has no root on the node.
+        patch.setattr(Deployer, "environ", shop.user.environ | {"MANOR_SSH_COMMAND": "false"})
         output = shop.manor(*REHEARSE_ONLY)
-    assert errors == []
+    assert traffic.failures == []
     assert "- web-before-deploy passed in" in output
     assert float(re.search(r"- db: `shop_order` was locked against writes for (\S+) s\n", output)[1]) >= 1
     assert re.search(r"- db: `shop_order`: NULLs filled in \S+ of \S+ rows\n", output)
     assert "- the new release: db, web became healthy" in output
     assert "on the migrated data: db, web became healthy" in output
+    assert "- not compared: ordinary files in `uploads`" in output
     assert "- not started: cleanup, worker" in output
     assert shop.sql("select count(*) from shop_order where note = ''") == "0"
     assert "from-the-copy" not in shop.manor("exec", "-T", "web", "busybox", "ls", "/uploads")
@@ -130,11 +133,21 @@ def test_lost_data_needs_a_yes_and_the_release_keeps_the_report(shop):
     assert {"text": line, "is_warning": True} in releases(shop)[0]["origin"]["rehearsal"]
 
 
+def test_an_unlogged_table_that_is_dropped_needs_a_yes_although_the_copy_lacks_its_rows(shop):
+    shop.sql("create unlogged table carts as select 1 as id")
+    shop.write_release("migrations.RunSQL('drop table carts')")
+    output = shop.manor("deploy", "--rehearse", status=1)
+    shop.sql("drop table carts")
+    assert "! db: the unlogged table `carts` is gone\n" in output
+    assert "! db: the copy lacked the rows of unlogged tables: `carts`\n" in output
+
+
 def test_the_running_release_is_checked_on_the_migrated_data(shop):
     shop.write_release('migrations.RenameField("Order", "note", "remark")', columns="remark")
     output = shop.manor(*REHEARSE_ONLY, "--yes")
     assert "- the new release: db, web became healthy" in output
     assert re.search(r"! v\S+ on the migrated data: web failed: it is not healthy after", output)
+    assert "status 1: its output may have secrets, so it is not shown" in output
 
 
 def test_too_little_disk_space_is_refused_before_the_copy(shop):
@@ -235,7 +248,8 @@ def test_mariadb_and_a_service_that_migrates_its_sqlite_file_are_compared(shop, 
     def deploy(statements, *options, status):
         (project / ".env").write_text(f"STATEMENTS='{statements}'")
         (project / "app/main.py").write_text(NOTES_APP.replace("STATEMENTS", statements))
-        return shop.user.complete(project, "deploy", *options, status=status).stdout
+        done = shop.user.complete(project, "deploy", *options, status=status)
+        return done.stdout + done.stderr
 
     create = "create table if not exists t (id int primary key, n int); replace into t values (1, 1), (2, 2), (3, 3)"
     deploy(create, status=0)
@@ -243,5 +257,15 @@ def test_mariadb_and_a_service_that_migrates_its_sqlite_file_are_compared(shop, 
     for database in ("db", "files/app.db"):
         assert f"! {database}: `t`: 1 of 3 rows deleted; 1 of 3 rows rewritten in `n`\n" in output
     assert "on the migrated data: app, db became healthy" in output
+
+    # The rule also covers a project whose only migration is in a start command.
+    undeclared = re.sub(r"\{ migrate: .*", "[db]", re.sub(r"  migrate:\n(    .*\n)+", "", NOTES))
+    (project / "compose.yaml").write_text(undeclared.replace("{ files:", "{ rehearse: true, files:"))
+    output = deploy("drop table t", "--remove-orphans", status=1)
+    assert "! files/app.db: the table `t` is gone, with 3 rows\n" in output
     assert "delete from" not in shop.user.manor(project, "exec", "-T", "app", "busybox", "cat", "/app/main.py")
+
+    shop.user.manor(project, "down", "--yes")
+    output = deploy("drop table t", "--rehearse", status=1)
+    assert "hazard: notes: no rehearsal, because no release is running, so this one would start untried" in output
     shop.user.manor(project, "down", "-v", "--yes")

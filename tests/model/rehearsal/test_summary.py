@@ -30,13 +30,31 @@ def locked(*locks):
 @pytest.mark.parametrize(
     ("fields", "line", "severity"),
     [
-        ({"uncopied": {"files": "it is on b"}}, "! `files` was empty in the copy: it is on b", None),
+        ({"uncopied": {"files": "it is on b"}} | locked(), "! `files` was empty in the copy: it is on b", None),
+        ({"uncopied": {"files": "it is on b"}}, "! `files` was empty in the copy: it is on b", Severity.HAZARD),
+        ({"file_volumes": ("uploads",)}, "not compared: ordinary files in `uploads`", None),
+        ({}, "! no database was found in the copied volumes, so no rows were compared", None),
         ({"migrations": [MigrationResult("migrate", 12.34)]}, "migrate passed in 12.3 s", None),
         ({"migrations": [MigrationResult("migrate", 0.5, FAILURE)]}, "! migrate failed after 0.50 s", Severity.ERROR),
         (changed(is_gone=True), "! db: the table `orders` is gone, with 3,000 rows", Severity.HAZARD),
         (changed(is_gone=True, rows=0), "db: the table `orders` is gone, with 0 rows", None),
         (changed(gone_columns={"a": 1}), "! db: `orders`: the column `a` is gone, with 1 value", Severity.HAZARD),
         (changed(gone_columns={"a": 0}), "db: `orders`: the column `a` is gone, with 0 values", None),
+        (
+            changed(is_gone=True, rows=0, is_uncounted=True),
+            "! db: the unlogged table `orders` is gone",
+            Severity.HAZARD,
+        ),
+        (
+            changed(gone_columns={"a": 0}, rows=0, is_uncounted=True),
+            "! db: the unlogged table `orders` has lost `a`",
+            Severity.HAZARD,
+        ),
+        (
+            {"databases": [ComparedDatabase(name="db", tables=2, uncounted=("carts",))]},
+            "! db: the copy lacked the rows of unlogged tables: `carts`",
+            None,
+        ),
         (changed(deleted=2), "! db: `orders`: 2 of 3,000 rows deleted", Severity.HAZARD),
         (
             changed(rewritten=2, rewritten_columns=("a", "b")),

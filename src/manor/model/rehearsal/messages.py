@@ -70,6 +70,8 @@ class TableChange(Struct, frozen=True, kw_only=True):
 
     table: str
     rows: int
+    # The table is unlogged, so the copy lacked its rows.
+    is_uncounted: bool = False
     is_gone: bool = False
     # These columns are gone, each with the number of its values that were not NULL.
     gone_columns: dict[str, int] = {}
@@ -92,6 +94,8 @@ class TableLock(Struct, frozen=True):
 class ComparedDatabase(Struct, frozen=True, kw_only=True, tag=True):
     name: str
     tables: int
+    # These tables are unlogged, so only their columns were compared.
+    uncounted: tuple[str, ...] = ()
     changes: list[TableChange] = []
     # This is None if the engine's locks were not watched.
     locks: list[TableLock] | None = None
@@ -118,6 +122,8 @@ class Report(Struct, frozen=True, kw_only=True):
     copied_bytes: int
     # These volumes and host directories were empty in the copy, each for this reason.
     uncopied: dict[str, str] = {}
+    # These volumes belong to no database server. Only their SQLite files are compared.
+    file_volumes: tuple[str, ...] = ()
     migrations: list[MigrationResult] = []
     new: list[ServiceResult] = []
     databases: list[DatabaseResult] = []

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from manor.config.display import format_size
-from manor.config.errors import visible
+from manor.config.errors import name_first, visible
 from manor.config.findings import Finding, Severity
 from manor.model.origin import RehearsalLine
 from manor.model.rehearsal.messages import (
@@ -42,11 +42,15 @@ def describe_report(report: Report, node: str, running_version: str, left_out: S
         lines.append(
             RehearsalLine(f"{migration.name} {outcome} {_seconds(migration.duration_s)}", bool(migration.failure))
         )
+    if _has_found_no_database(report):
+        lines.append(RehearsalLine("no database was found in the copied volumes, so no rows were compared", True))
     # A project may have a SQLite file for each of its customers.
     described = sorted((list(_describe_database(one)) for one in report.databases), key=_has_no_warning)
     lines += itertools.chain.from_iterable(described[:DATABASES_MAX])
     if rest := described[DATABASES_MAX:]:
         lines.append(RehearsalLine(f"and {_count(len(rest), 'more database')}", not _has_no_warning(rest[0])))
+    if report.file_volumes:
+        lines.append(RehearsalLine(f"not compared: ordinary files in {_quoted(report.file_volumes)}"))
     lines += _describe_services("the new release", report.new)
     lines += _describe_services(f"{running_version} on the migrated data", report.running)
     if left_out:
@@ -56,23 +60,35 @@ def describe_report(report: Report, node: str, running_version: str, left_out: S
 
 def judge_report(report: Report, project: str) -> Iterator[Finding]:
     """Yield an error for a failure, and a hazard for each database that has lost data or could not be read."""
-    failures = [(migration.name, migration.failure) for migration in report.migrations]
-    failures += [(service.name, service.failure) for service in report.new if service.health is Health.FAILED]
-    for name, failure in failures:
-        if failure is not None:
-            yield Finding(Severity.ERROR, _describe_failure(name, failure), project)
+    for name, failure in _failures(report):
+        yield Finding(Severity.ERROR, _describe_failure(name, failure), project)
+    if report.uncopied and _has_found_no_database(report):
+        places = _quoted(list(report.uncopied))
+        message = f"the rehearsal found no database, and cannot tell whether data in {places} is lost"
+        yield Finding(Severity.HAZARD, visible(message), project)
     for database in report.databases:
         if isinstance(database, UnreadDatabase):
             message = f"the rehearsal cannot tell whether {database.name} loses data: {database.cause}"
             yield Finding(Severity.HAZARD, visible(message), project)
         elif isinstance(database, ComparedDatabase) and (lost := list(filter(loses_data, database.changes))):
-            tables = _quoted([change.table for change in lost[:_NAMED_TABLES_MAX]])
-            more = f" and {len(lost) - _NAMED_TABLES_MAX} more" if len(lost) > _NAMED_TABLES_MAX else ""
-            message = f"in the rehearsal, this release deleted or overwrote data of {database.name} in {tables}{more}"
+            tables = _name_tables([change.table for change in lost])
+            message = f"in the rehearsal, this release deleted or overwrote data of {database.name} in {tables}"
             yield Finding(Severity.HAZARD, visible(message), project)
 
 
+def _failures(report: Report) -> list[tuple[str, Failure]]:
+    failures = [(migration.name, migration.failure) for migration in report.migrations]
+    failures += [(service.name, service.failure) for service in report.new if service.health is Health.FAILED]
+    return [(name, failure) for name, failure in failures if failure is not None]
+
+
+def _has_found_no_database(report: Report) -> bool:
+    return not (report.databases or _failures(report))
+
+
 def loses_data(change: TableChange) -> bool:
+    if change.is_uncounted:
+        return change.is_gone or bool(change.gone_columns)
     if change.is_gone:
         return change.rows > 0
     return bool(change.deleted or change.rewritten or any(change.gone_columns.values()))
@@ -98,8 +114,11 @@ def _describe_database(database: DatabaseResult) -> Iterator[RehearsalLine]:
             changes = sorted(database.changes, key=lambda change: not loses_data(change))
             lines = [RehearsalLine(f"{name}: {_describe_change(change)}", loses_data(change)) for change in changes]
             yield from _limited(name, lines)
+            if database.uncounted:
+                tables = _name_tables(database.uncounted)
+                yield RehearsalLine(f"{name}: the copy lacked the rows of unlogged tables: {tables}", True)
             if not changes:
-                tables = _count(database.tables, "table")
+                tables = _count(database.tables - len(database.uncounted), "table")
                 yield RehearsalLine(f"{name}: compared {tables}; no table, column or row is gone or rewritten")
 
 
@@ -121,6 +140,9 @@ def _describe_lock(lock: TableLock) -> str:
 
 
 def _describe_change(change: TableChange) -> str:
+    if change.is_uncounted:
+        gone = "is gone" if change.is_gone else f"has lost {_quoted(list(change.gone_columns))}"
+        return f"the unlogged table `{change.table}` {gone}"
     if change.is_gone:
         return f"the table `{change.table}` is gone, with {_count(change.rows, 'row')}"
     parts = [
@@ -156,6 +178,10 @@ def _seconds(seconds: float) -> str:
 
 def _count(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def _name_tables(names: Sequence[str]) -> str:
+    return name_first([f"`{name}`" for name in names], _NAMED_TABLES_MAX)
 
 
 def _quoted(names: Sequence[str]) -> str:
