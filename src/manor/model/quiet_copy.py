@@ -15,6 +15,7 @@ import msgspec
 class QuietCopy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The last restore of another project's data into a sandbox."""
 
+    # This is the copy's own name if the original runs on another cluster.
     source: str
     # The restore gave its volumes this generation. It is 0 until the restore is committed.
     generation: int = 0
@@ -45,7 +46,8 @@ def allowing_command(project: str) -> str:
 
 def describe_quiet(project: str, source: str, *, verb: str = "is", option: str = "") -> str:
     """Return the sentence with which every command says that a project is quiet. `option` ends its command."""
+    original = f"another cluster's {source}" if source == project else source
     return (
-        f"{project} {verb} a quiet copy of {source}: its workers and scheduled jobs stay stopped, and it cannot"
+        f"{project} {verb} a quiet copy of {original}: its workers and scheduled jobs stay stopped, and it cannot"
         f" connect to anything outside the project, until `{allowing_command(project)}{option}`"
     )

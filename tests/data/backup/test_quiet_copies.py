@@ -101,12 +101,56 @@ def customer(cluster, host):
             thread.join()
 
 
-def test_a_copy_calls_nobody_until_it_may(tmp_path, monkeypatch):
-    project = tmp_path / "shop"
+def write_project(project, compose):
     receiver = files_layer(unpacked_packages(), "usr/lib/postgresql/*/bin/pg_receivewal")
     write_postgres(project / "images/postgres", receiver)
-    (project / "compose.yaml").write_text(COMPOSE)
+    (project / "compose.yaml").write_text(compose)
     (project / "call").write_text(CALL)
+    return project
+
+
+def test_a_copy_on_another_cluster_is_quiet_under_the_same_name_while_production_runs(tmp_path, monkeypatch):
+    project = write_project(tmp_path / "shop", re.sub(r" +deploy: .*\n", "", COMPOSE))
+    with installed_machines(2) as cluster, customer(cluster, "node1") as calls:
+        user = Deployer(cluster, tmp_path / "user", None)
+
+        def manor(name, *words):
+            for variable, value in {"WHO": name, "PASSWORD": f"of-{name}", "PORT": PORTS["shop"]}.items():
+                monkeypatch.setenv(variable, str(value))
+            done = user.complete(project, words[0], f"--cluster={name}", *words[1:])
+            print(f"$ manor {' '.join(words)}  # on {name}\n{done.stdout}{done.stderr}", flush=True)
+            return done.stdout + done.stderr
+
+        def query(name, statement):
+            return manor(name, "exec", "db", "psql", "-U", "shop", "-Atc", statement).split()
+
+        repository = sftp_repository(cluster, "node2", tmp_path)
+        manor("live", "setup", "node1")
+        manor("live", "deploy")
+        key = re.search(r"recovery key: (\w+)", manor("live", "backup", "enable", *repository, "--window=off"))[1]
+        query("live", f"insert into queue values ('http://{cluster.address('node1')}:{CUSTOMER_PORT}')")
+        manor("live", "backup", "now", "shop")
+        (tmp_path / "key").write_text(key)
+        manor("copy", "setup", "node2")
+        manor("copy", "backup", "enable", *repository, f"--key-file={tmp_path / 'key'}")
+
+        plan = manor("copy", "backup", "restore", "shop")
+        assert "the cluster `live` still runs shop" in plan
+        from_live = ["--from-cluster", re.search(r", cluster (\w{8})\)", plan)[1]]
+        assert "shop is a quiet copy of another cluster's shop" in manor("copy", "deploy")
+        attempts = "select who from attempts where who like 'copy/%' and who != 'copy/migrate'"
+        wait_until(lambda: len(query("copy", attempts)) >= 3, "attempts with the copy's password", within_s=240)
+        assert set(query("copy", attempts)) == {"copy/web"}
+        assert [caller for caller in calls if caller.startswith("copy")] == []
+        manor("copy", "start", "--allow-outbound")
+        wait_until(lambda: calls["copy/mailer"], "the copy's calls", within_s=240)
+
+        cluster.kill_node("node1")
+        assert "this is a recovery" in manor("copy", "backup", "restore", "shop", *from_live, "--dry-run", "--yes")
+
+
+def test_a_copy_calls_nobody_until_it_may(tmp_path, monkeypatch):
+    project = write_project(tmp_path / "shop", COMPOSE)
     with installed_machines(4) as cluster, customer(cluster, "node4") as calls:
         user = Deployer(cluster, tmp_path / "user", None)
 

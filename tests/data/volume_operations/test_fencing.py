@@ -162,8 +162,8 @@ def test_a_script_must_accept_the_hazards_of_a_restore(tmp_path, monkeypatch):
     with pytest.raises(ManorError, match="nothing was changed; settle the hazard above, or accept it with --yes"):
         restore(nodes, pytest.fail, monkeypatch.setattr, ["writes are missing"], yes=False)
     assert nodes.said == ["hazard: writes are missing"]
-    restore(nodes, lambda _: SimpleNamespace(steps=[]), monkeypatch.setattr, ["writes are missing"])
-    restore(nodes, lambda _: SimpleNamespace(steps=[]), monkeypatch.setattr, yes=False)
+    restore(nodes, lambda _: SimpleNamespace(steps=[], copy_of=""), monkeypatch.setattr, ["writes are missing"])
+    restore(nodes, lambda _: SimpleNamespace(steps=[], copy_of=""), monkeypatch.setattr, yes=False)
 
 
 def fail_after_fence(nodes, command, monkeypatch, meanwhile=lambda: None):

@@ -107,7 +107,7 @@ def _restore(context: Context) -> None:
             f"add `-p {selected}` to copy them into it, or `-p {source}` to replace the data of {source}"
         )
     try:
-        restore(nodes, name, context.options)
+        is_copy = restore(nodes, name, context.options)
     except NoBackup:
         # A project without volumes has only its variables to recover.
         listing = nodes.list_all(name, stored_only=context.options.stored)
@@ -116,7 +116,9 @@ def _restore(context: Context) -> None:
             raise
         context.warn(f"no volume of {name} has a backup, so only its variables are restored")
     else:
-        _recover_env(context, nodes, name)
+        # A quiet copy must not have production's secrets.
+        if not is_copy:
+            _recover_env(context, nodes, name)
 
 
 def _recover_env(context: Context, nodes: BackupNodes, name: str) -> bool:

@@ -114,7 +114,8 @@ def _require_majority(nodes: BackupNodes) -> None:
             raise snapshot.explain_no_leader("nothing was changed")
 
 
-def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
+def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> bool:
+    """Restore, or only show the plan. Return whether that makes a quiet copy."""
     request = RestoreRequest(
         name=name,
         into=options.project_name,
@@ -146,7 +147,7 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
                 print(line)
             if refusal is not None and not options.yes:
                 raise ManorError(refusal)
-            return
+            return bool(checked.plan.copy_of)
         targets = {step.volume: step.node for step in checked.plan.steps}
         with lifting_fences_on_failure(nodes.transfer):
             confirm_and_fence(nodes.transfer, targets, is_confirmed=options.yes, refusal=refusal)
@@ -156,6 +157,7 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
             print(f"{step.volume} is a dump; {step.target} loads it when you deploy, before its service starts")
         else:
             print(f"{step.volume} is {'empty' if step.empty else 'restored'} on {step.target}")
+    return bool(operation.copy_of)
 
 
 def undo(context: Context, access: VolumeAccess) -> None:

@@ -173,7 +173,7 @@ def publish_due_times(node: Node) -> None:
         due_times[key] = now - now % _HOUR_MS if previous is None else next_due(schedule, "UTC", previous)
     # The time is rounded to the hour, because each change of the result is reported.
     expected_since = last_due(schedule, "UTC", now - now % _HOUR_MS - LATE_AFTER_MS) or 0
-    enabled_at = int(node.config_file.stat().st_mtime * 1000)
+    enabled_at = node.enabled_at()
     is_expected = expected_since > enabled_at or is_future(enabled_at, now)
     node.publish_due_times(due_times, expected_since if is_expected else 0)
 

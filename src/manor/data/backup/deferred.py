@@ -73,7 +73,7 @@ def load_if_deployed(node: Node, key: str) -> None:
         if not isolated.services_writing(target):
             return
         try:
-            _stage(target)
+            _stage(node, target)
             node.update_status(key, restored=True, load_failure=None)
             Volume(target.path).activate(TRANSFER)
         except (ManorError, OSError) as error:
@@ -82,7 +82,7 @@ def load_if_deployed(node: Node, key: str) -> None:
         discard(target)
 
 
-def _stage(target: Target) -> None:
+def _stage(node: Node, target: Target) -> None:
     kept = _directory(target)
     try:
         snapshot = msgspec.json.decode((kept / "snapshot.json").read_bytes(), type=SnapshotRecord).parse_as(DumpBackup)
@@ -102,7 +102,7 @@ def _stage(target: Target) -> None:
             snapshot.apply_owner(files)
             fetched = Restored(files, scratch / "dump", snapshot.method, snapshot.service, 0, snapshot.has_tables)
             dumps.feed(target, fetched)
-            late_logins.request_for_copy(target, snapshot, files)
+            late_logins.request_for_copy(node, target, snapshot, files)
             remove_tree(data)
             files.rename(data)
         finally:

@@ -30,12 +30,15 @@ _RETRY_AFTER_MS: Final = 60_000
 def request_if_undeployed(node: Node, target: Target, snapshot: BackupSnapshot, content: Path) -> None:
     """Mark staged content whose logins could not be set, because it has no service yet. Raises OSError."""
     if isolated.database_service(target) is None and node.config_file.exists():
-        request_for_copy(target, snapshot, content)
+        request_for_copy(node, target, snapshot, content)
 
 
-def request_for_copy(target: Target, snapshot: BackupSnapshot, content: Path) -> None:
-    """Mark staged content if it has another project's database. Raises OSError."""
-    is_copy = snapshot.volume.partition("/")[0] != target.sandbox
+def request_for_copy(node: Node, target: Target, snapshot: BackupSnapshot, content: Path) -> None:
+    """Mark staged content if it has another project's database, or that of a quiet copy. Raises OSError."""
+    schedule = node.schedule()
+    restores = (one for one in schedule.operations.values() if not one.has_ended and target.key in one.volumes)
+    is_quiet = schedule.quiet_source(target.sandbox) is not None or any(restore.copy_of for restore in restores)
+    is_copy = is_quiet or snapshot.volume.partition("/")[0] != target.sandbox
     if is_copy and any(server.logins for server in find_servers(content).values()):
         write_pending_logins(content, PendingLogins(logins=snapshot.logins, login=snapshot.login))
 

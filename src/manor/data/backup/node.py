@@ -82,6 +82,10 @@ class Node:
         except msgspec.MsgspecError as error:
             raise ManorError(f"{self.config_file}:1:1: {error}; run `manor backup enable` again") from error
 
+    def enabled_at(self) -> int:
+        """Return when `manor backup enable` last changed this node's settings."""
+        return int(self.config_file.stat().st_mtime * 1000)
+
     def has_continuous_backups(self) -> bool:
         return self.config_file.exists() and bool(self.config().window_s)
 

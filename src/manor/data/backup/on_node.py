@@ -31,7 +31,7 @@ from manor.model.backup_status import UNSAFE
 from manor.model.views.protection import UnnamedData
 from manor.verwalter.backup_files import read_backup_status
 
-_CATCH_UP_WITHIN_S: Final = 180.0
+CATCH_UP_WITHIN_S: Final = 180.0
 
 
 def perform(node: Node, request: BackupRequest) -> Response:
@@ -90,7 +90,7 @@ def _catch_up(node: Node, project: str) -> Response:
     """Upload the latest writes of a project, or of all. restic can retry a full repository for 15 minutes."""
     current = []
     for name in [project] if project else {key.partition("/")[0] for key in node.statuses()}:
-        outcome = call_within(_CATCH_UP_WITHIN_S, partial(maintenance.catch_up, node, name), Outcome[list[str]])
+        outcome = call_within(CATCH_UP_WITHIN_S, partial(maintenance.catch_up, node, name), Outcome[list[str]])
         if outcome.failure is not None:
             raise BackupFailed(outcome.failure.cause, f"the upload has failed: {outcome.failure.text}")
         current += outcome.result or []
@@ -106,6 +106,7 @@ def _list(node: Node) -> Response:
         restore_points=points_among(listed),
         continuous_record=continuous_among(listed).record(),
         place=_place(node),
+        enabled_at=node.enabled_at(),
     )
 
 

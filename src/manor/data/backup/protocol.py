@@ -126,9 +126,10 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     # `snapshots` and `continuous` return these two with a struct for each kind of backup.
     records: list[SnapshotRecord] = msgspec.field(name="snapshots", default_factory=list)
     continuous_record: ListingRecord = msgspec.field(name="continuous", default_factory=ListingRecord)
-    # `list` returns the restore points and the place of the repository.
+    # `list` returns the restore points, the place of the repository, and when the node's backups were last configured.
     restore_points: list[PublishedPoint] = []
     place: str = OFF_SITE
+    enabled_at: int = 0
     # `catch-up` returns the volumes that have not changed since their last increment.
     current: list[str] = []
     # `last-change` returns the time of the newest change in the snapshot.

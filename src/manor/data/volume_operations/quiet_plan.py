@@ -1,9 +1,10 @@
-"""Tell, before a restore into another project, that it makes a quiet copy, and which services stay stopped."""
+"""Decide whether a restore makes a quiet copy, and tell which services then stay stopped."""
 
 from __future__ import annotations
 
-from manor.data.backup.choice.facts import RestorePlan
+from manor.data.backup.choice.facts import ClusterFacts, RestorePlan
 from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.source_cluster import find_sign_of_life
 from manor.deploy.deployment.state import fetch_visible_release
 from manor.model.declaration import Role
 from manor.model.quiet_copy import describe_quiet
@@ -13,7 +14,7 @@ from manor.model.schedule_parts import Schedule
 
 
 def copied_project(schedule: Schedule, plan: RestorePlan) -> str:
-    """Return the project of which a restore makes a quiet copy, or nothing.
+    """Return the other project whose data a restore takes, or nothing.
 
     A quiet copy's own backups have the same data. They make it quiet again on a cluster that no longer knows it.
     """
@@ -28,13 +29,26 @@ def copied_project(schedule: Schedule, plan: RestorePlan) -> str:
     return ""
 
 
-def describe_quiet_copy(access: VolumeAccess, plan: RestorePlan) -> list[str]:
-    """Return the plan's warnings; none unless it makes a quiet copy. Raises ClientError."""
+def plan_quiet_copy(access: VolumeAccess, plan: RestorePlan, facts: ClusterFacts) -> None:
+    """Set the plan's `copy_of`, and add the warnings about that. Raises ClientError."""
     schedule = access.schedule()
-    source = copied_project(schedule, plan)
-    if not source:
-        return []
     target = plan.steps[0].volume.partition("/")[0]
+    plan.copy_of = copied_project(schedule, plan)
+    foreign = (step.snapshot for step in plan.steps if step.snapshot and step.snapshot.cluster != facts.id)
+    if not plan.copy_of and (snapshot := next(foreign, None)) is not None:
+        if sign := find_sign_of_life(snapshot, facts):
+            plan.copy_of = target
+            plan.warnings.append(f"{sign}, so this restore is no recovery")
+        elif schedule.quiet_source(target) is None:
+            plan.warnings.append(
+                f"the cluster {snapshot.cluster[:8]} shows no sign of running {target}, so this is a recovery, and the"
+                " workers and scheduled jobs will run on its data; for a quiet copy, restore with `-p NAME`"
+            )
+    if plan.copy_of:
+        plan.warnings += _describe_copy(access, schedule, target, plan.copy_of)
+
+
+def _describe_copy(access: VolumeAccess, schedule: Schedule, target: str, source: str) -> list[str]:
     lines = [describe_quiet(target, source, verb="becomes")]
     roles = [*schedule.roles_in(source), *schedule.roles_in(target)]
     copy = new_copy(source, filter(None, map(schedule.state_of, roles)))

@@ -1,6 +1,6 @@
 """Bring a project's stored variables back with its data, on a cluster that has never had them.
 
-A copy under another name does not get them, because staging must not have production's secrets.
+A quiet copy does not get them, because staging must not have production's secrets.
 """
 
 from __future__ import annotations

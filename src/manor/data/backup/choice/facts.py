@@ -68,6 +68,8 @@ class ClusterFacts:
     continuous: Listing = field(default_factory=Listing)
     # This says where the repository is.
     place: str = OFF_SITE
+    # This cluster's backups were last configured at this time. It is 0 if that is unknown.
+    enabled_at: int = 0
     # These volumes have not changed since their last increment.
     current: Collection[str] = ()
     # These are the periods in which the releases of the backed-up project ran.
@@ -151,6 +153,8 @@ class RestorePlan:
     warnings: list[str] = field(default_factory=list)
     # The result may not be the data that the user has asked for, so the restore needs their consent.
     hazards: list[str] = field(default_factory=list)
+    # The restore makes its project a quiet copy of this one.
+    copy_of: str = ""
 
 
 def is_selected(key: str, name: str | None) -> bool:
