@@ -9,12 +9,13 @@ from msgspec.structs import replace
 from manor.config.errors import ManorError
 from manor.data.backup.choice.facts import RestoreRequest
 from manor.data.backup.continuous.file_changes import ListedFile
-from manor.data.backup.history import UnclearChoice
+from manor.data.backup.history import UnclearChoice, format_moment
 from manor.data.backup.protocol import Response
 from manor.data.backup.restore_plan import plan_restore
 from manor.data.volume_operations.later_changes import plan_without_later_changes
 from manor.data.volume_operations.release_times import last_departure
 from manor.data.volume_operations.rollback import (
+    describe_loss,
     find_done_rollback,
     find_withdrawn_successor,
     require_matching_data,
@@ -28,6 +29,8 @@ from manor.model.volumes.operation import Operation, ReleaseSwitch, Step
 from manor.model.volumes.pin import Fill, KeptContent
 from tests.data.backup.continuous.test_plan import MEDIA, increment, joined, streamed
 from tests.data.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
+
+NINE = format_moment(9 * HOUR)
 
 
 def periods(**hours):
@@ -129,6 +132,21 @@ def test_a_rollback_takes_the_volumes_that_the_earlier_release_mounts():
 def test_a_rollback_refuses_data_that_would_not_match(backups, cause):
     with pytest.raises(ManorError, match=f"nothing was rolled back, because .*{cause}"):
         check(**backups)
+
+
+@pytest.mark.parametrize(
+    ("backups", "more"),
+    [
+        ({"continuous": joined(streamed("s", 5, 20), increments=[increment(2), increment(12)])}, ""),
+        ({"continuous": joined(streamed("s", 5, 20), increments=[increment(2)]), "current": [MEDIA]}, ""),
+        ({"snapshots": a_set(9)}, f", and so are any to {DATA} since {NINE} and to {MEDIA} since {NINE}"),
+    ],
+)
+def test_the_question_names_the_writes_from_before_the_update_that_are_given_up_too(backups, more):
+    cluster = facts(**{"snapshots": [], **backups}, pins={DATA: pin(), MEDIA: pin()})
+    moment = 10 * HOUR - 1
+    loss = describe_loss(plan(cluster, at=moment), cluster, moment, "v2")
+    assert loss.endswith(f"ago, are given up{more}; the nodes keep them for an undo")
 
 
 def test_an_increment_from_before_a_release_counts_only_if_there_was_time_for_another():

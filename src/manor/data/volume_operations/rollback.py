@@ -114,10 +114,7 @@ class DataRollback:
         for key in sorted(filter(facts.excluded.__contains__, self._pins().keys() - restored)):
             yield Finding(Severity.WARNING, f"{key} is excluded from backups, so it keeps its present data")
         yield from (Finding(Severity.HAZARD, hazard) for hazard in plan.hazards)
-        loss = (
-            f"all writes since {format_moment(self._moment)}, when the update to {self._successor} began over"
-            f" {span_ms(max(0, facts.now - self._moment))} ago, are given up; the nodes keep them for an undo"
-        )
+        loss = describe_loss(plan, facts, self._moment, self._successor)
         # A dry run fails for what could be settled, and this loss is the purpose of the command.
         yield Finding(Severity.NOTICE if self._options.dry_run else Severity.HAZARD, loss, name)
 
@@ -132,7 +129,7 @@ class DataRollback:
         if kept is not None and all(pins[key].continuous for key in kept.volumes if key in pins):
             command = f"manor backup restore {self._project} -p {self._project}-discarded"
             self._session.note(f"to open it in another project: {command} --at {format_moment(kept.generation - 1)}")
-        self._session.display.say(f"{name}: {self._version} runs on its data of {format_moment(self._moment)}")
+        self._session.display.say(f"{name}: {self._version} runs on its data from before {self._successor}")
         self._session.display.done({"roles": {name: self._version}})
 
     def _pins(self) -> dict[str, VolumePin]:
@@ -172,6 +169,17 @@ def find_done_rollback(pins: Mapping[str, VolumePin], version: str, moment: int)
         if all(fill is not None and (fill.generation, fill.release) == (kept.generation, version) for fill in fills):
             return kept
     return None
+
+
+def describe_loss(plan: RestorePlan, facts: ClusterFacts, moment: int, successor: str) -> str:
+    """Say which writes are given up. A backup that is not exact to the moment also lacks some from before it."""
+    snapshots = (step.snapshot for step in plan.steps if step.snapshot and not facts.is_unchanged_since(step.snapshot))
+    earlier = [f"{one.volume} since {format_moment(one.reaches)}" for one in snapshots if one.reaches < moment]
+    return (
+        f"all writes since {format_moment(moment)}, when the update to {successor} began over"
+        f" {span_ms(max(0, facts.now - moment))} ago, are given up"
+        f"{', and so are any to ' if earlier else ''}{' and to '.join(earlier)}; the nodes keep them for an undo"
+    )
 
 
 def with_last_uploads(plan: RestorePlan) -> RestorePlan:
