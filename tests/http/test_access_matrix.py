@@ -36,6 +36,7 @@ PROJECT_WRITES = {
     "/v1/render": '{"roles": ["shop", "PROJECT"]}',
     "/v1/forget_role": '{"role": "PROJECT"}',
     "/v1/last_backup": '{"volume": "PROJECT/data"}',
+    "/v1/restore_point": '{"volume": "PROJECT/data"}',
     "/v1/delivery/begin": '{"sandbox": "PROJECT"}',
     "/v1/delivery/commit": '{"sandbox": "PROJECT"}',
     "/v1/delivery/spread": '{"sandbox": "PROJECT"}',

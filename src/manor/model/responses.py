@@ -682,6 +682,15 @@ class LastBackup(Struct, frozen=True, kw_only=True):
     error: str | None = None
 
 
+class MarkedVolume(LastBackup, frozen=True, kw_only=True):
+    """The state of a volume's part of a restore point."""
+
+    # This is the method of the backup that was taken. It is empty if the continuous backup has sufficed.
+    method: str = ""
+    # This says why a restore may refuse that backup.
+    doubt: str = ""
+
+
 class CurrentSchedule(Struct, frozen=True, kw_only=True):
     # The hash is empty until the node has a schedule.
     hash: str

@@ -1,71 +1,76 @@
-"""Before a migration, a deployment makes sure that the repository has every volume as it is."""
+"""Before a migration, a deployment has the nodes bring the repository up to every volume's present state."""
 
+import asyncio
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from manor.config.errors import ManorError
-from manor.data.backup import protocol
-from manor.data.backup.protocol import Response
 from manor.data.volume_operations import backup_first
 from manor.data.volume_operations.backup_nodes import BackupNodes
-from manor.data.volume_operations.evidence import Contact, Evidence
+from manor.http.errors import HttpProblem
+from manor.model.responses import MarkedVolume
 from manor.model.schedule_parts import Schedule
-from tests.data.backup.continuous.test_plan import MEDIA, streamed
-from tests.data.backup.test_restore_plan import DATA, HOUR, pin, taken
+from manor.model.volumes.node_copies import copy_on
+from manor.verwalter.api.volume_backups import RestorePoints
+from tests.data.backup.continuous.test_plan import MEDIA
+from tests.data.backup.test_restore_plan import DATA, pin
+
+SQLITE = "shop/sqlite"
+
+
+class Nodes:
+    """A client without SSH, and verwalter's handler. `results` has what a node's root reports of each volume."""
+
+    def __init__(self, pins):
+        self.results, self.marked, self.lines = {}, [], []
+        self.say = self.warn = self.lines.append
+        self.agent = self
+        self._document = {"state": {"_cluster": {"volumes": msgspec.to_builtins(pins)}}}
+        node = SimpleNamespace(transport=SimpleNamespace(stable=SimpleNamespace(data=self._document)))
+        self._handler = RestorePoints(node, self._mark)
+
+    def schedule(self):
+        return Schedule(self._document)
+
+    def send(self, _method, path, body, response):
+        self._path = path
+        result = asyncio.run(self._handler.take(SimpleNamespace(identity=None, json=lambda: body)))
+        return msgspec.convert(msgspec.to_builtins(result), response)
+
+    async def _mark(self, sandbox, name, set_id):
+        self.marked.append((f"{sandbox}/{name}", self._path.removeprefix("/v1/restore_point?node="), set_id))
+        return self.results.get(f"{sandbox}/{name}", MarkedVolume())
 
 
 @pytest.fixture
-def node(monkeypatch):
-    """It is hour 20. The database's stream reaches `streamed_until`, and `current` has the unchanged volumes."""
-    node = SimpleNamespace(streamed_until=20, current=[MEDIA], contact=Contact.ROOT, error="", backed_up=[], lines=[])
-    pins = dict.fromkeys((DATA, MEDIA, "blog/data"), pin())
-    schedule = Schedule({"state": {"_cluster": {"volumes": msgspec.to_builtins(pins)}}})
-
-    def call(_nodes, _host, request):
-        if node.error:
-            raise ManorError(node.error)
-        if isinstance(request, protocol.BackUp):
-            node.backed_up.append(request.volume)
-            return Response(records=[taken(20, volume=request.volume, method="live").record()])
-        return Response(id="own", continuous_record=streamed("s", 5, node.streamed_until).record())
-
-    monkeypatch.setattr(BackupNodes, "call", call)
-    monkeypatch.setattr(BackupNodes, "catch_up", lambda *_: node.current)
-    monkeypatch.setattr(backup_first, "cluster_time", lambda: 20 * HOUR / 1000)
-    monkeypatch.setattr(
-        backup_first, "probe", lambda host, *_: Evidence(node=host, contact=node.contact, obstacle="no root")
-    )
-    access = SimpleNamespace(
-        schedule=lambda: schedule,
-        pins=lambda: pins,
-        say=node.lines.append,
-        warn=node.lines.append,
-        remote=None,
-        agent=SimpleNamespace(get=lambda *_: SimpleNamespace(hostname="a")),
-    )
-    node.mark = lambda: backup_first.mark_restore_point(access, "shop")
-    return node
+def nodes(monkeypatch):
+    monkeypatch.setattr(BackupNodes, "inventory", lambda _: SimpleNamespace(live_nodes={"a", "b"}))
+    others = {"blog/data": pin(), copy_on("shop/spool", "dead"): pin("dead")}
+    return Nodes({DATA: pin(), MEDIA: pin("b"), SQLITE: pin(), **others})
 
 
 @pytest.mark.parametrize(
-    ("streamed_until", "current", "backed_up"),
-    [(20, [MEDIA], []), (19, [MEDIA], [DATA]), (20, [], [MEDIA]), (19, [], [DATA, MEDIA])],
+    ("methods", "again"), [({}, []), ({DATA: "paused", MEDIA: "live", SQLITE: "paused"}, [(MEDIA, "b")])]
 )
-def test_only_a_volume_whose_continuous_backup_is_behind_gets_a_backup(node, streamed_until, current, backed_up):
-    node.streamed_until, node.current = streamed_until, current
-    node.mark()
-    assert node.backed_up == backed_up and "marked a restore point" in node.lines[-1]
+def test_each_volume_is_marked_on_its_node_in_one_set_with_files_after_databases(nodes, methods, again):
+    nodes.results = {key: MarkedVolume(method=method) for key, method in methods.items()}
+    backup_first.mark_restore_point(nodes, "shop")
+    assert [(key, node) for key, node, _ in nodes.marked] == [(DATA, "a"), (MEDIA, "b"), (SQLITE, "a"), *again]
+    assert len({set_id for *_, set_id in nodes.marked}) == 1
+    assert nodes.lines == ["shop: marked a restore point before the migration"]
 
 
-def test_a_failure_stops_the_deployment_and_names_the_way_around(node):
-    node.error = "the repository does not respond"
-    with pytest.raises(ManorError, match=r"nothing was deployed.*does not respond; `manor deploy --no-backup`"):
-        node.mark()
+def test_a_failure_stops_the_deployment_and_names_the_way_around(nodes):
+    nodes.results[MEDIA] = MarkedVolume(error="the repository is full")
+    with pytest.raises(ManorError, match=r"nothing was deployed.*shop/media.*is full; `manor deploy --no-backup`"):
+        backup_first.mark_restore_point(nodes, "shop")
+    assert nodes.lines == []
 
 
-def test_a_deployer_without_root_is_told_and_goes_on(node):
-    node.contact = Contact.NO_ROOT
-    node.mark()
-    assert node.lines == ["shop: no restore point is marked before the migration: no root"]
+@pytest.mark.parametrize("fields", [{"attempt": "a"}, {"set": "0b7c41d9"}, {"attempt": "a", "set": "0b7c41d9,spare"}])
+def test_a_request_needs_an_attempt_and_a_plain_set(nodes, fields):
+    with pytest.raises(HttpProblem, match="eight hexadecimal digits"):
+        nodes.send("POST", "", {"volume": DATA, **fields}, MarkedVolume)
+    assert nodes.marked == []

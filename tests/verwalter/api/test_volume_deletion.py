@@ -98,7 +98,7 @@ def test_a_shared_sandbox_and_an_unpinned_volume_in_use_are_refused():
 
 
 def test_a_last_backup_outlasts_its_request_and_never_counts_for_a_later_attempt(monkeypatch):
-    monkeypatch.setattr("manor.verwalter.api.volume_deletion._RESPOND_WITHIN_S", 0.01)
+    monkeypatch.setattr("manor.verwalter.api.volume_backups._RESPOND_WITHIN_S", 0.01)
     schedule = SimpleNamespace(data={"state": {"_cluster": {"volumes": {"site/data": {"host": "n1", "ts": 1}}}}})
     runs = []
 

@@ -35,6 +35,7 @@ export type Responses = {
   "/v1/render": Ok
   "/v1/forget_role": Ok
   "/v1/last_backup": LastBackup
+  "/v1/restore_point": MarkedVolume
   "/v1/delete_volume": Ok
   "/v1/restore": Restored
   "/v1/resign": Ok
@@ -529,6 +530,13 @@ export type Leader = {
 export type ListeningPorts = {
   reachable?: Array<number>
   loopback?: Array<number>
+}
+
+export type MarkedVolume = {
+  running: boolean
+  error: string | null
+  method: string
+  doubt: string
 }
 
 export type NetworkStatus = {

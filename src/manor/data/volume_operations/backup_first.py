@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from manor.config.errors import ManorError
 from manor.config.findings import Finding, Severity
-from manor.data.backup.continuous import moments
 from manor.data.backup.protocol import ReadStatus
 from manor.data.volume_operations.access import VolumeAccess
 from manor.data.volume_operations.backup_nodes import BackupNodes
-from manor.data.volume_operations.backup_sets import back_up_together
+from manor.data.volume_operations.backup_sets import back_up_together, take_in_order
 from manor.data.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
-from manor.data.volume_operations.evidence import Contact, probe
-from manor.http.agent_clock import cluster_time
+from manor.data.volume_operations.last_backup import request_backup
+from manor.model.responses import MarkedVolume
 from manor.model.views.protection import Coverage, covered_volumes
+from manor.model.volumes.node_copies import node_of_copy
 
-# The clocks of two nodes may differ by this much.
-_CLOCK_SKEW_MS: Final = 2_000
 _SKIP: Final = "`manor deploy --no-backup` migrates without a restore point"
 
 
@@ -39,42 +37,36 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
     coverage = _coverage_of(transfer, roles)
     for line in describe_left_out(coverage):
         transfer.say(line)
-    _back_up(transfer, [key for key, pin in coverage.covered.items() if pin.has_existed])
+    keys = [key for key, pin in coverage.covered.items() if pin.has_existed]
+    for attempt in back_up_together(BackupNodes(transfer), keys):
+        if attempt.error is not None:
+            raise ManorError(f"nothing was deployed, because the backup of {attempt.volume} failed: {attempt.error}")
+        transfer.say(attempt.describe_success())
 
 
 def mark_restore_point(transfer: VolumeAccess, project: str) -> None:
     """Make sure that the repository has a project's volumes as they are now. Raises ManorError if that fails.
 
-    A continuous backup only has to upload its latest writes. Any other volume gets a backup.
+    The nodes do the work, so a deployer's token is enough; see `data/backup/before_migration.py`.
     """
-    nodes = BackupNodes(transfer, unseen=[])
-    covered = covered_volumes(transfer.schedule())
-    hosts = {key: pin.host for key, pin in covered.items() if key.startswith(f"{project}/") and pin.exists}
-    for host in sorted(set(hosts.values())):
-        if (evidence := probe(host, transfer.remote, transfer.say)).contact is not Contact.ROOT:
-            transfer.warn(f"{project}: no restore point is marked before the migration: {evidence.obstacle}")
-            return
-    if not hosts:
-        return
-    asked_at = int(1000 * cluster_time())
-    try:
-        current = set(nodes.catch_up(project, set(hosts.values())))
-        if hosts.keys() - current:
-            listing = nodes.list_snapshots()
-            spans = (span for span in moments.spans(listing.continuous) if span.is_wal and span.cluster == listing.id)
-            current.update(span.volume for span in spans if span.until >= asked_at - _CLOCK_SKEW_MS)
-    except ManorError as error:
-        raise ManorError(f"nothing was deployed, because no restore point was marked: {error}; {_SKIP}") from error
-    _back_up(transfer, hosts.keys() - current, f"; {_SKIP}")
-    transfer.say(f"{project}: marked a restore point before the migration, for `manor rollback --with-data`")
+    schedule = transfer.schedule()
+    live_nodes = BackupNodes(transfer).inventory().live_nodes
+    pins = {key: pin for key, pin in covered_volumes(schedule).items() if key.startswith(f"{project}/") and pin.exists}
+    # The deployment goes on without a global service's instance on a dead node, and so without its copy.
+    hosts = {key: pin.host for key, pin in pins.items() if pin.host in live_nodes or not node_of_copy(key)}
 
+    def mark(key: str, set_id: str) -> MarkedVolume:
+        fields, awaited = {"volume": key, "set": set_id}, f"the restore point of {key}"
+        try:
+            marked = request_backup(transfer, "/v1/restore_point", hosts[key], fields, MarkedVolume, awaited)
+        except ManorError as error:
+            raise ManorError(f"nothing was deployed, because {key} got no restore point: {error}; {_SKIP}") from error
+        if marked.doubt:
+            transfer.warn(f"{key}: {marked.doubt}")
+        return marked
 
-def _back_up(transfer: VolumeAccess, keys: Collection[str], remedy: str = "") -> None:
-    for attempt in back_up_together(BackupNodes(transfer), keys):
-        key = attempt.volume
-        if attempt.error is not None:
-            raise ManorError(f"nothing was deployed, because the backup of {key} failed: {attempt.error}{remedy}")
-        transfer.say(attempt.describe_success())
+    if list(take_in_order(schedule, hosts, mark)):
+        transfer.say(f"{project}: marked a restore point before the migration")
 
 
 def _coverage_of(transfer: VolumeAccess, roles: Iterable[str]) -> Coverage:

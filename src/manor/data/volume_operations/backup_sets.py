@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
 
 from manor.config.errors import ManorError
 from manor.data.backup.model import PAUSE_MAX_S
 from manor.data.backup.sets import FILES, database_volumes
 from manor.data.backup.snapshots import BackupSnapshot
 from manor.data.volume_operations.backup_nodes import BackupNodes
+from manor.model.responses import MarkedVolume
+from manor.model.schedule_parts import Schedule
+
+_Taken = TypeVar("_Taken", "Attempt", MarkedVolume)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,6 +25,10 @@ class Attempt:
     # If there is neither a snapshot nor an error, the volume is excluded from backups.
     snapshot: BackupSnapshot | None = None
     error: ManorError | None = None
+
+    @property
+    def method(self) -> str:
+        return "" if self.snapshot is None else self.snapshot.method
 
     def describe_success(self) -> str:
         if self.snapshot is None:
@@ -30,9 +40,17 @@ class Attempt:
 
 
 def back_up_together(nodes: BackupNodes, keys: Collection[str]) -> Iterator[Attempt]:
-    """Yield each backup as it ends. A volume of files is taken again if an unforeseen database has followed it."""
+    """Yield each backup as it ends. It needs root on the volumes' nodes."""
+    return take_in_order(nodes.transfer.schedule(), keys, partial(_attempt, nodes))
+
+
+def take_in_order(schedule: Schedule, keys: Collection[str], take: Callable[[str, str], _Taken]) -> Iterator[_Taken]:
+    """Call `take` with each volume and the id of the set, databases first.
+
+    A volume of files is taken again if an unforeseen database has followed it.
+    """
     set_id = secrets.token_hex(4)
-    databases = database_volumes(nodes.transfer.schedule())
+    databases = database_volumes(schedule)
     for project in sorted({key.partition("/")[0] for key in keys}):
         own = sorted(
             (key for key in keys if key.startswith(f"{project}/")), key=lambda key: (key not in databases, key)
@@ -40,14 +58,14 @@ def back_up_together(nodes: BackupNodes, keys: Collection[str]) -> Iterator[Atte
         taken_files: list[str] = []
         overtaken: list[str] = []
         for key in own:
-            attempt = _attempt(nodes, key, set_id)
-            if attempt.snapshot is not None and attempt.snapshot.method == FILES:
+            taken = take(key, set_id)
+            if taken.method == FILES:
                 taken_files.append(key)
-            elif attempt.snapshot is not None:
+            elif taken.method:
                 overtaken = list(taken_files)
-            yield attempt
+            yield taken
         for key in overtaken:
-            yield _attempt(nodes, key, set_id)
+            yield take(key, set_id)
 
 
 def _attempt(nodes: BackupNodes, key: str, set_id: str) -> Attempt:

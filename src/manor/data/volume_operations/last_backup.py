@@ -1,10 +1,11 @@
-"""Have the nodes complete the continuous backups of volumes that are about to be deleted. It needs no SSH."""
+"""Request backups through the API, which needs no root: above all the last ones of volumes that are to be deleted."""
 
 from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import TypeVar
 from urllib.parse import urlencode
 
 from manor.config.errors import ManorError
@@ -16,12 +17,15 @@ from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import LastBackup
 from manor.model.views.volumes import VolumeInfo
 
+_Backup = TypeVar("_Backup", bound=LastBackup)
+
 
 def back_up_last_writes(access: VolumeAccess, volumes: Sequence[VolumeInfo], *, may_fail: bool) -> None:
     """Wait for each volume's last backup. Raises ManorError if one fails, unless it `may_fail`."""
     for volume in sorted(volumes, key=_has_database, reverse=True):  # a restore warns if files are older than rows
         try:
-            _back_up(access, volume)
+            awaited = f"the last backup of {volume.name}"
+            request_backup(access, "/v1/last_backup", volume.node or "", {"volume": volume.name}, LastBackup, awaited)
         except ManorError as error:
             problem = f"the last writes to {volume.name} could not be backed up: {error}"
             if not may_fail:
@@ -34,21 +38,23 @@ def _has_database(volume: VolumeInfo) -> bool:
     return any(span.is_wal for span in volume.spans) or (volume.off_site is not None and volume.off_site.has_database)
 
 
-def _back_up(access: VolumeAccess, volume: VolumeInfo) -> None:
-    node = volume.node or ""
-    path = f"/v1/last_backup?{urlencode({'node': node})}"
-    request = {"volume": volume.name, "attempt": secrets.token_hex(8)}
-    waiting = Waiting(f"the last backup of {volume.name}", [node])
+def request_backup(
+    access: VolumeAccess, route: str, node: str, fields: Mapping[str, str], response: type[_Backup], awaited: str
+) -> _Backup:
+    """Have a node's verwalter take a backup, and return how it has ended. Raises ManorError if it has failed."""
+    path = f"{route}?{urlencode({'node': node})}"
+    request = {**fields, "attempt": secrets.token_hex(8)}
+    waiting = Waiting(awaited, [node])
 
-    def check(waited_s: float) -> Outcome[None]:
+    def check(waited_s: float) -> Outcome[_Backup]:
         try:
-            backup = access.agent.send("POST", path, request, LastBackup)
+            backup = access.agent.send("POST", path, request, response)
         except Refused as error:
             if error.status == 409 and waited_s < RESTART_WITHIN_S:  # the node has an earlier schedule
                 return waiting
             raise
         if backup.running:
             return waiting
-        return Done(None) if backup.error is None else Failed(backup.error)
+        return Done(backup) if backup.error is None else Failed(backup.error)
 
-    poll(check, within_s=math.inf, every_s=SLOW_POLL_S)
+    return poll(check, within_s=math.inf, every_s=SLOW_POLL_S)

@@ -186,7 +186,7 @@ class Deployable(Protocol[Compiled]):
 
 
 class DataAccess(Protocol):
-    """The steps that need root on the volumes' nodes. See `data/volume_operations/project_data.py`."""
+    """The steps that reach the data on the volumes' nodes. See `data/volume_operations/project_data.py`."""
 
     def check_backups(self, roles: Sequence[str]) -> Iterable[Finding]: ...
 

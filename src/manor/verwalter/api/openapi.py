@@ -79,6 +79,12 @@ OPERATIONS: Final = {
         "node",
         {"volume": "shop/data", "attempt": "5e1f"},
     ),
+    "/v1/restore_point": Operation(
+        "Bring a volume's backup up to the present, before a migration",
+        models.MarkedVolume,
+        "node",
+        {"volume": "shop/data", "attempt": "5e1f", "set": "0b7c41d9"},
+    ),
     "/v1/delete_volume": Operation(
         "Delete one node's copy of a forgotten volume", models.Ok, "node", {"volume": "shop/data"}
     ),

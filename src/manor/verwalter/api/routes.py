@@ -36,6 +36,7 @@ from manor.verwalter.api.rehearsals import RehearsalApi
 from manor.verwalter.api.schedule_changes import ScheduleChanges
 from manor.verwalter.api.scopes import role_in_body, role_in_path, roles_in_body
 from manor.verwalter.api.shipped_conflicts import LISTING_BYTES_MAX, ShippedConflicts
+from manor.verwalter.api.volume_backups import RestorePoints
 from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion, after_last_backup
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
@@ -103,6 +104,7 @@ def routes(
     deletion = VolumeDeletion(node, deployer.delete_volume)
     last_backups = LastBackups(node, deployer.back_up_last_writes)
     parts.changes.observers.append(last_backups.drop_outdated)
+    restore_points = RestorePoints(node, deployer.mark_restore_point)
     action = after_last_backup(node, anywhere(last_backups.take), actions.action)
 
     def origins(request: Request) -> dict[str, Origin | None]:
@@ -153,6 +155,7 @@ def routes(
         Route("POST", "/v1/render", anywhere(actions.render), "o", scope=roles_in_body),
         Route("POST", "/v1/forget_role", anywhere(actions.forget_role), "o", scope=role_in_body),
         Route("POST", "/v1/last_backup", anywhere(last_backups.take), "o", scope=last_backups.scope),
+        Route("POST", "/v1/restore_point", anywhere(restore_points.take), "d", scope=restore_points.scope),
         Route("POST", "/v1/delete_volume", anywhere(deletion.delete), "d", scope=deletion.scope),
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),

@@ -28,13 +28,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import msgspec
 
 from manor.config.errors import ManorError
 from manor.host.kernel.timed_wait import wait_at_most
 from manor.lithos.process_config import ShippedFiles, ShippedUpdate
+from manor.model.responses import MarkedVolume
 from manor.model.schedule import BackupJob, Envelope
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_store import BackupStore
@@ -49,6 +50,7 @@ from manor.verwalter.render.protocol import (
     ROLE_NAME,
     RenderRequest,
     RenderResult,
+    VolumeWork,
     answer_instances,
     locate_template,
     resolve_addresses,
@@ -67,7 +69,7 @@ JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,200}")  # it becomes pa
 RESTART_AFTER_S: Final = 1.0  # of a renderer that died
 RESULT_LOST: Final = 125  # exit status of `lithos_cmd --resume`
 DELETE_WITHIN_S: Final = 3600.0
-_LAST_BACKUP_WITHIN_S: Final = 86_400.0
+_OFF_SITE_BACKUP_WITHIN_S: Final = 86_400.0
 MEASURE_WITHIN_S: Final = 60.0  # a stopping daemon waits for it
 STOP_WITHIN_S: Final = 90_000.0  # above the longest `kill-timeout`
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -671,7 +673,12 @@ class Deployer:
 
     async def back_up_last_writes(self, sandbox: str, volume: str) -> None:
         """Complete a volume's continuous backup, if it has one. Raises ManorError, OSError."""
-        await self._on_volume("last_backup", sandbox, volume, _LAST_BACKUP_WITHIN_S)
+        await self._on_volume("last_backup", sandbox, volume, _OFF_SITE_BACKUP_WITHIN_S)
+
+    async def mark_restore_point(self, sandbox: str, volume: str, set_id: str) -> MarkedVolume:
+        """Bring the repository up to a volume's present state. Raises ManorError, OSError."""
+        done = await self._on_volume("restore_point", sandbox, volume, _OFF_SITE_BACKUP_WITHIN_S, args=(set_id,))
+        return msgspec.json.decode(done.text, type=MarkedVolume)
 
     async def delete_volume(self, sandbox: str, volume: str) -> None:
         """Delete this node's copy of a volume. Raises ManorError, also if a process has it mounted, and OSError."""
@@ -679,11 +686,12 @@ class Deployer:
 
     async def _on_volume(
         self,
-        kind: Literal["measure", "compare", "last_backup", "delete_volume"],
+        kind: VolumeWork,
         sandbox: str,
         volume: str,
         timeout_s: float,
         files: ShippedFiles | None = None,
+        args: tuple[str, ...] = (),
     ) -> RenderResult:
         order = RenderRequest(
             kind=kind,
@@ -692,6 +700,7 @@ class Deployer:
             sandbox=sandbox,
             volume=volume,
             files=files or {},
+            args=args,
             timeout_s=timeout_s,
         )
         with open(os.devnull, "wb") as output:

@@ -21,11 +21,13 @@ ROLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 TEMPLATE_DEPTH_MAX: Final = 4
 BUILT_IN: Final = Path(__file__).with_name("built_in")
 
+VolumeWork = Literal["measure", "compare", "last_backup", "restore_point", "delete_volume"]
+
 
 class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to render a role, run or stop a job, work on a volume, or garbage-collect images."""
 
-    kind: Literal["render", "job", "clean", "backup", "measure", "compare", "last_backup", "delete_volume", "stop"]
+    kind: Literal["render", "job", "clean", "backup", "stop", VolumeWork]
     version: str = VERSION
     config_dir: str = ""
     lithos_master: str = ""
@@ -47,7 +49,7 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     resume: bool = False  # an earlier daemon started it
     # backup, of `sandbox`; it is written in place of the log
     backup: BackupJob | None = None
-    # measure, compare, last_backup and delete_volume, in `sandbox`
+    # `VolumeWork`, in `sandbox`; `args` has the set of a restore point
     volume: str = ""
     files: ShippedFiles = {}  # to compare it with
 
@@ -58,7 +60,7 @@ class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     status: int = 0
     error: str | None = None
-    text: str = ""  # hash of the rendered output
+    text: str = ""  # hash of the rendered output, or the `MarkedVolume` of a restore point
     size: int = 0  # of a measured volume, in bytes
     skipped: ShippedUpdate | None = None  # of a compared one
     asked: tuple[str, ...] = ()

@@ -214,8 +214,10 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
 
             return RenderResult(number=number, skipped=predict_update(_find_volume(order).path, order.files))
         if order.kind == "last_backup":
-            _back_up_last_writes(order)
+            _run_backup_program("continuous.last_writes", order)
             return RenderResult(number=number)
+        if order.kind == "restore_point":
+            return RenderResult(number=number, text=_run_backup_program("before_migration", order))
         if order.kind == "delete_volume":
             _delete_volume(order)
             return RenderResult(number=number)
@@ -284,12 +286,13 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
     return RenderResult(number=number)
 
 
-def _back_up_last_writes(order: RenderRequest) -> None:
-    """Run the backup package's program, because verwalter itself knows nothing of the repository."""
-    words = [sys.executable, "-Im", "manor.data.backup.continuous.last_writes", f"{order.sandbox}/{order.volume}"]
+def _run_backup_program(module: str, order: RenderRequest) -> str:
+    """Return the output of a program of the backup package, because verwalter knows nothing of the repository."""
+    words = [sys.executable, "-Im", f"manor.data.backup.{module}", f"{order.sandbox}/{order.volume}", *order.args]
     done = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, errors="replace", check=False)
     if done.returncode != 0:
         raise ManorError(done.stdout or "the backup was killed, or has crashed")
+    return done.stdout
 
 
 def _delete_volume(order: RenderRequest) -> None:

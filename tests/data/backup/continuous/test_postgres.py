@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from manor.data.backup import drill, restore
-from manor.data.backup.continuous import moments, replay
+from manor.data.backup.before_migration import mark_volume
+from manor.data.backup.continuous import maintenance, moments, replay
 from manor.data.backup.continuous.last_writes import store_last_writes
 from manor.data.backup.model import BackupFailed
+from manor.data.backup.node import now_ms
 from manor.data.backup.snapshots import ReplayedBase
 from manor.host.kernel import process
 from tests.data.backup.continuous.streamed import FILL, Streamed, kill_named, problems, processes_named
@@ -274,3 +276,20 @@ def test_a_deleted_database_gets_an_increment_if_its_stream_lacks_writes(machine
     database.query("delete from t")
     database.restore_from(latest)
     assert database.rows() == [0, 1]
+
+
+@pytest.mark.parametrize("is_stream_behind", [False, True])
+def test_a_restore_point_is_a_backup_only_without_the_stream(machine, node, request, monkeypatch, is_stream_behind):  # noqa: F811
+    database = Streamed(machine, node, request)
+    database.start_service()
+    database.wait_until_covered()
+    wait_until(lambda: node.status(KEY).continuity.is_wal, "the stream's status", tolerate=AttributeError)
+    if is_stream_behind:
+        monkeypatch.setattr(maintenance, "_CAUGHT_UP_WITHIN_S", 0.1)
+        database.kill_service()
+    database.query("insert into t values (1)")
+    written_at = now_ms()
+
+    method = mark_volume(node, KEY, "0b7c41d9").method
+    assert [(one.method, one.in_set) for one in node.restic().snapshots()] == [(method, "0b7c41d9")] * is_stream_behind
+    assert (max(span.until for span in moments.spans(database.listing())) < written_at) == is_stream_behind
