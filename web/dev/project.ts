@@ -44,6 +44,7 @@ export function describeProject(world: World): Project {
   ]
   const lost = world.off.has("node3")
   const clean: ServiceStatus = { project: PROJECT, service: "clean", state: "job", job: role.jobs["clean"] }
+  if (role.quiet?.stopped.includes("clean")) clean.kept_quiet = true
   return {
     role,
     endpoints,

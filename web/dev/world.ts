@@ -53,6 +53,7 @@ export class World {
   readonly modes = new Map<string, string>()
   readonly roles = new Map<string, Role>()
   readonly removed = new Set<string>()
+  quiet: RoleInfo["quiet"] // of the project
   readonly manualCounts = new Map<string, number>() // by ROLE/DAEMON
   readonly actions: Action[] = []
   hazards: string[] = [] // of any change of version
@@ -277,6 +278,7 @@ export class World {
         up_timeout_s: null,
         restart_error: null,
         maintenance_services: [],
+        ...(name === PROJECT && this.quiet && { quiet: this.quiet }),
         waits_for: null,
         bad_versions: {},
         failed: {},

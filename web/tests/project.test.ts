@@ -76,6 +76,18 @@ test("the first screen sums a project up, and links to the rest of the page", as
   }
 })
 
+test("a quiet copy says so, names what does not run, and offers the command that ends it", async (t) => {
+  const { page, world } = await visit(t, "/project?name=shop", PROJECT)
+  await row(page, "Services", /^clean/).waitFor()
+  assert.doesNotMatch(await page.getByRole("main").innerText(), /quiet copy/)
+  world.quiet = { source: "store", stopped: ["clean"] }
+  await page.reload()
+  const notice = page.getByRole("note").filter({ hasText: "This is a quiet copy of store." })
+  await notice.getByText("manor start -p shop --allow-outbound --cluster demo").waitFor()
+  assert.match(await row(page, "Services", /^clean/).innerText(), /does not run in a quiet copy/)
+  await accessible(page)
+})
+
 test("last night's errors lead to their release, access log and output, also from a two-week graph", async (t) => {
   const { page, world, expected } = await visit(t, "/project?name=shop", PROJECT)
   const incident = page.getByRole("list", { name: "Periods with errors" })

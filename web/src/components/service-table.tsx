@@ -102,6 +102,7 @@ function Row({ status, image, isOpen }: { status: ServiceStatus; image: ImageSou
         )}
         <ManualCount status={status} />
         {status.maintenance && <div class="note small warning">in maintenance</div>}
+        {status.kept_quiet && <div class="note small warning">does not run in a quiet copy</div>}
         {job && <Job job={job} />}
       </td>
       <td class="nowrap">{isJob ? "–" : `${ready} of ${wanted}`}</td>

@@ -14,6 +14,7 @@ import { ProjectGraphs } from "../components/performance.tsx"
 import { ProjectSummary } from "../components/project-summary.tsx"
 import { RoleProblems, RoleSwatch, useInstances } from "../components/problems.tsx"
 import { SiteLink, useProjects } from "../components/projects.tsx"
+import { QuietCopy } from "../components/quiet-copy.tsx"
 import { ReleaseTable } from "../components/release-table.tsx"
 import { RollbackButton, RolloutButtons } from "../components/role-actions.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
@@ -90,6 +91,7 @@ function Deployed({ name, params }: PageProps & { name: string }) {
           )}
         </div>
         <RoleProblems name={name} instances={instances} />
+        {role && <QuietCopy name={name} role={role} />}
         <Async of={live}>
           {({ role, services }) => (
             <p class="soft">

@@ -9,6 +9,7 @@ import { InstanceTable } from "../components/instance-table.tsx"
 import { LogView } from "../components/log-view.tsx"
 import { Performance } from "../components/performance.tsx"
 import { RoleProblems, RoleSwatch, useInstances } from "../components/problems.tsx"
+import { QuietCopy } from "../components/quiet-copy.tsx"
 import { RoleActions, ScaleButtons } from "../components/role-actions.tsx"
 import { LastRun, readyCount, RolloutProgress, WhyUnplaced } from "../components/role-state.tsx"
 import { isRemoved, newerVersion, type Instance } from "../lib/cluster.ts"
@@ -52,6 +53,7 @@ export function RolePage({ params }: { params: URLSearchParams }) {
         </Async>
         {role && instances && <Blocks instances={instances} newer={newerVersion(role)} />}
         <RoleProblems name={name} instances={instances ?? []} />
+        {role && <QuietCopy name={name} role={role} />}
         {role && <RolloutProgress name={name} role={role} instances={instances ?? []} />}
       </header>
       {role && instances && <Instances name={name} role={role} instances={instances} />}
