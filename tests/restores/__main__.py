@@ -51,7 +51,7 @@ def main():
     deadline = time.monotonic() + 60 * options.minutes
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    command = f"make restores SEED={options.seed} NODES={options.nodes}"
+    command = f"make restores SEED={options.seed} NODES={options.nodes}{' ARGS=--rollbacks' * options.rollbacks}"
     directory = options.directory / "last"
     print(f"{command}\nthe running counts and the commands' output are in {directory}", flush=True)
     with exclusive_lock(options.directory):
@@ -85,6 +85,7 @@ def roll_back(directory, options, deadline):
         try:
             while trial.counts["steps"] < options.restores and time.monotonic() < deadline:
                 trial.step()
+                (directory / "counts").write_text(f"{trial.describe_counts()}\n")
         finally:
             print(trial.describe_counts(), flush=True)
     return 0

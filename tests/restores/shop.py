@@ -18,11 +18,13 @@ from tests.data.backup.test_cluster import sftp_repository
 from tests.deploy.compose.deployment import Deployer
 from tests.deploy.compose.stand_in_images import files_layer, write_postgres
 from tests.lithos.stand_ins.images import unpacked_packages
+from tests.restores.site import REPOSITORY_NODE, enable_cheap_backups, save_journals
 from tests.vagga.oci_images import layer
 from tests.waiting import NODE_ERRORS, wait_until
 
 WITHIN_S = 300
 WEB, API = 8080, 8081
+LOCAL_REPOSITORY = "/var/backups/manor"
 # Both releases damage the data. Then the migration of the first fails, and the services of the second do.
 FAILING, CRASHING = 901, 902
 # A command prints the phases of an operation in this order, but may miss a short one.
@@ -91,6 +93,9 @@ class Response(NamedTuple):
 
 
 class Shop:
+    volumes = ("shop/pgdata", "shop/uploads")
+    rows_command = ("db", "psql", "-U", "shop", "-Atc", "select id, amount from orders")
+
     def __init__(self, cluster, directory):
         self.cluster = cluster
         self._project = directory / "shop"
@@ -103,6 +108,13 @@ class Shop:
         }
         self._numbers = itertools.count(1)
         self._sockets = weakref.WeakSet()
+
+    @staticmethod
+    def write_project(project):
+        receiver = files_layer(unpacked_packages(), "usr/lib/postgresql/*/bin/pg_receivewal")
+        scripts = layer(("migrate", MIGRATE, 0o644, 0), ("www/cgi-bin/order", ORDER, 0o755, 0))
+        write_postgres(project / "images/postgres", receiver, scripts)
+        (project / "compose.yaml").write_text(COMPOSE)
 
     def start(self, *words):
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -166,8 +178,8 @@ class Shop:
         return response.order
 
     @contextlib.contextmanager
-    def traffic(self, *, may_fail=False):
-        """Yield the growing list of responses. None of them may pair one release's code with another's schema."""
+    def traffic(self, *, may_fail=False, may_mix=False):
+        """Yield the growing list of responses. Only with `may_mix` may one pair a release with another's schema."""
         responses, done = [], threading.Event()
 
         def request(port):
@@ -187,7 +199,7 @@ class Shop:
         failed = [response for response in responses if not response.code]
         longest_s = max(response.waited_s for response in responses)
         print(f"{len(responses)} requests, {len(failed)} failed, the longest wait was {longest_s:.1f} s", flush=True)
-        assert [response for response in responses if response.code != response.schema] == []
+        assert may_mix or [response for response in responses if response.code != response.schema] == []
         assert may_fail or failed == []
 
     @staticmethod
@@ -197,35 +209,39 @@ class Shop:
 
     def amounts(self, project="shop"):
         """Return the amount of each order, and check that each has its upload."""
-        query = ("psql", "-U", "shop", "-Atc", "select id, amount from orders")
-        rows = self._user.manor(self._project.parent, "exec", f"{project}/db", *query)
+        service, *query = self.rows_command
+        rows = self._user.manor(self._project.parent, "exec", f"{project}/{service}", *query)
         uploads = os.listdir(self.cluster.file("node1", f"/var/lib/manor/volumes/{project}/uploads"))
         amounts = {int(id): int(amount) for id, amount in (row.split("|") for row in rows.split())}
-        assert amounts.keys() - set(map(int, uploads)) == set()
+        assert set(map(str, amounts)) - set(uploads) == set(), "rows lack their uploads"
         return amounts
 
     def await_streaming(self):
         def is_continuous():
-            return self._user.manor(self._project.parent, "volumes").count("continuous, ") == 2
+            return self._user.manor(self._project.parent, "volumes").count("continuous, ") == len(self.volumes)
 
-        wait_until(is_continuous, "both continuous backups", within_s=WITHIN_S, tolerate=NODE_ERRORS)
+        wait_until(is_continuous, "all continuous backups", within_s=WITHIN_S, tolerate=NODE_ERRORS)
 
 
 @contextlib.contextmanager
-def open_shop(directory, node_count):
-    """Yield a project at v1, with its database on the last node."""
-    receiver = files_layer(unpacked_packages(), "usr/lib/postgresql/*/bin/pg_receivewal")
-    scripts = layer(("migrate", MIGRATE, 0o644, 0), ("www/cgi-bin/order", ORDER, 0o755, 0))
-    write_postgres(directory / "shop/images/postgres", receiver, scripts)
-    (directory / "shop/compose.yaml").write_text(COMPOSE)
+def open_shop(directory, node_count, kind=Shop, prepare=lambda shop: None):
+    """Yield a project at v1, with its database on the last node. `prepare` runs before backups are enabled.
+
+    The nodes' journals end up in the directory.
+    """
+    kind.write_project(directory / "shop")
     with installed_machines(node_count) as cluster:
-        shop = Shop(cluster, directory)
-        shop.manor("setup", *cluster.names)
-        shop.deploy(1, "--version", "v1")
-        repository = ["/var/backups/manor"] if node_count == 1 else sftp_repository(cluster, "node1", directory)
-        shop.manor("backup", "enable", *repository, "--drill-schedule=never")
-        shop.await_streaming()
-        yield shop
+        shop = kind(cluster, directory)
+        try:
+            shop.manor("setup", *cluster.names)
+            shop.deploy(1, "--version", "v1")
+            prepare(shop)
+            repository = [LOCAL_REPOSITORY] if node_count == 1 else sftp_repository(cluster, REPOSITORY_NODE, directory)
+            enable_cheap_backups(cluster, shop.manor, repository)
+            shop.await_streaming()
+            yield shop
+        finally:
+            save_journals(cluster, directory)
 
 
 def printed(label, output):

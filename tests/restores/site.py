@@ -77,12 +77,7 @@ def open_site(directory, node_count, seed, program=None):
             site.manor("deploy")
             site.manor("exec", "db", "sh", "-ec", _PREPARE_DATABASE)
             site.manor("exec", "files", "mkdir", *(f"/uploads/{area}" for area in AREAS))
-            cluster.run(REPOSITORY_NODE, "sh", "-ec", _CHEAPEN_SSH)
-            repository = sftp_repository(cluster, REPOSITORY_NODE, directory)
-            enable = ("backup", "enable", *repository, "--drill-schedule=never")
-            key = re.search(r"recovery key: (\w+)", site.manor(*enable, "--window=off"))[1]
-            cheapen_key(cluster.file(REPOSITORY_NODE, repository[0].rpartition(":")[2]), key)
-            site.manor(*enable, "--window=7d")
+            enable_cheap_backups(cluster, site.manor, sftp_repository(cluster, REPOSITORY_NODE, directory))
             writers = [pool.submit(client.write_until, done) for client in site.clients]
             try:
                 site.await_writes()
@@ -93,7 +88,32 @@ def open_site(directory, node_count, seed, program=None):
                 for writer in writers:
                     writer.result()
         finally:
-            site.save_journals()
+            save_journals(cluster, directory)
+
+
+def enable_cheap_backups(cluster, manor, repository):
+    """Enable continuous backups, with little CPU time spent on logins and keys. `manor` runs a command."""
+    cluster.run(REPOSITORY_NODE, "sh", "-ec", _CHEAPEN_SSH)
+    enable = ("backup", "enable", *repository, "--drill-schedule=never")
+    key = re.search(r"recovery key: (\w+)", manor(*enable, "--window=off"))[1]
+    cheapen_key(cluster.file(REPOSITORY_NODE, repository[0].rpartition(":")[2]), key)
+    manor(*enable, "--window=7d")
+
+
+def delete_replaced(cluster, volumes):
+    """Delete the contents that earlier restores have set aside, or a long trial would fill the disk."""
+    for node in cluster.names:
+        for volume in volumes:
+            kept = replaced_contents(cluster.file(node, f"/var/lib/manor/volumes/{volume}"))
+            for path in sorted(kept, key=kept.get)[:-_REPLACED_KEPT]:
+                remove_tree(path)
+
+
+def save_journals(cluster, directory):
+    for node in cluster.names:
+        with open(directory / f"{node}.journal", "w") as file:
+            command = ["journalctl", "--quiet", "--merge", "--output=short-iso-precise"]
+            subprocess.run(["chroot", cluster.spec(node).disk, *command], stdout=file)
 
 
 class Site:
@@ -195,17 +215,3 @@ class Site:
 
         self.await_stream(0)
         return wait_until(first_moment, "both continuous backups", WITHIN_S, tolerate=NODE_ERRORS)
-
-    def delete_replaced(self):
-        """Delete the contents that earlier restores have set aside, or a long trial would fill the disk."""
-        for node in self.cluster.names:
-            for volume in VOLUMES:
-                kept = replaced_contents(self.cluster.file(node, f"/var/lib/manor/volumes/{volume}"))
-                for path in sorted(kept, key=kept.get)[:-_REPLACED_KEPT]:
-                    remove_tree(path)
-
-    def save_journals(self):
-        for node in self.cluster.names:
-            with open(self._project.with_name(f"{node}.journal"), "w") as file:
-                command = ["journalctl", "--quiet", "--merge", "--output=short-iso-precise"]
-                subprocess.run(["chroot", self.cluster.spec(node).disk, *command], stdout=file)

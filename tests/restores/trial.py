@@ -10,7 +10,7 @@ from tests.restores import gaps, oracle
 from tests.restores.clients import now_ms
 from tests.restores.oracle import Wrong
 from tests.restores.plan import Moment, read_advice, read_promises
-from tests.restores.site import DATA, UPLOADS, VOLUMES, WITHIN_S
+from tests.restores.site import DATA, UPLOADS, VOLUMES, WITHIN_S, delete_replaced
 from tests.waiting import wait_until
 
 _SURVEYED_MOMENTS = 2000
@@ -107,7 +107,7 @@ class Trial:
         if status == 0:
             self._events.append(gaps.Event("restore", stopped_at, min(swaps, default=now_ms())))
             self._await_stream(stopped_at)
-            site.delete_replaced()
+            delete_replaced(site.cluster, VOLUMES)
         self._await_writes()
         return status, output
 

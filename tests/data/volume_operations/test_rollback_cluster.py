@@ -1,10 +1,13 @@
 """On real nodes and under traffic, code and data go back together, also if the command or a node is killed."""
 
+import base64
 import re
 
 import pytest
 
-from tests.restores.shop import API, COMPOSE, CRASHING, FAILING, PHASES, WEB, open_shop, orders_of, printed
+from tests.restores.other_engines import MariaDbAndSqliteShop
+from tests.restores.shop import API, CRASHING, FAILING, LOCAL_REPOSITORY, PHASES, WEB, open_shop, orders_of, printed
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -43,10 +46,60 @@ def test_a_release_is_rolled_back_with_its_data_and_that_is_undone(tmp_path):
             assert "v1 runs on its data" in shop.manor("rollback", "--with-data", "--yes")
         assert shop.amounts() == at_v1 | dict.fromkeys(orders_of(third, "1"), 7)
 
-        (tmp_path / "shop/compose.yaml").write_text(re.sub(r" +ports: .*\n", "", COMPOSE))
-        shop.deploy(2, "-p", "shop-discarded", "--yes")
-        shop.manor(*printed("to open it in another project", rolled_back))
-        assert shop.amounts("shop-discarded") == at_v2
+        assert open_discarded(shop, tmp_path, rolled_back) == at_v2
+
+
+def open_discarded(shop, directory, rolled_back):
+    """Run the printed command that opens what a rollback from v2 has given up, and return those amounts."""
+    compose = directory / "shop/compose.yaml"
+    with_ports = compose.read_text()
+    compose.write_text(re.sub(r" +ports: .*\n", "", with_ports))
+    shop.deploy(2, "-p", "shop-discarded", "--yes")
+    compose.write_text(with_ports)
+    assert "becomes a quiet copy" in shop.manor(*printed("to open it in another project", rolled_back))
+    return shop.amounts("shop-discarded")
+
+
+def deploy_as_ci(shop, directory, code):
+    """Deploy with a deployer's token, and a login that cannot become root."""
+    secrets = dict(re.findall(r"(?m)^(MANOR_\w+)=(.*)", shop.manor("ci", "create", f"ci{code}")))
+    key = directory / f"ci{code}.key"
+    key.touch(mode=0o600)
+    key.write_bytes(base64.b64decode(secrets["MANOR_SSH_KEY"]))
+    ssh = f"ssh -F none -i {key} -oUserKnownHostsFile=/dev/null -oStrictHostKeyChecking=no"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shop, "variables", shop.variables | secrets | {"MANOR_SSH_COMMAND": ssh})
+        login = ("--cluster", secrets["MANOR_LOGIN"])
+        wait_until(lambda: "running" in shop.manor("ps", *login, status=None), "the token", within_s=60)
+        return shop.deploy(code, "--version", f"v{code}", *login)
+
+
+def test_mariadb_and_sqlite_return_to_the_restore_point_that_a_token_has_marked(tmp_path):
+    with open_shop(tmp_path, 1, MariaDbAndSqliteShop) as shop:
+        # No periodic increment has these orders.
+        before = {shop.order(): 7 for _ in range(3)}
+        assert "marked a restore point" in deploy_as_ci(shop, tmp_path, 2)
+        damaged = dict.fromkeys(before, 0) | {shop.order(): 7}
+
+        with shop.traffic() as first:
+            rolled_back = shop.manor("rollback", "--with-data", "--yes")
+        assert re.search(r"and so are any to shop/mariadb since \S+ and to shop/sqlite since", rolled_back)
+        assert shop.amounts() == before | dict.fromkeys(orders_of(first, "1"), 7)
+
+        with shop.traffic() as second:
+            shop.manor(*printed("to go back", rolled_back))
+        given_up = damaged | dict.fromkeys(orders_of(first, "2"), 7)
+        at_v2 = given_up | dict.fromkeys(orders_of(second, "2"), 7)
+        assert shop.amounts() == at_v2
+        assert open_discarded(shop, tmp_path, rolled_back) == given_up
+
+        # Without continuous backups, the restore point is a set of backups.
+        shop.manor("backup", "enable", LOCAL_REPOSITORY, "--window=off")
+        at_v2[shop.order()] = 7
+        assert "marked a restore point" in deploy_as_ci(shop, tmp_path, 3)
+        with shop.traffic() as third:
+            shop.manor("rollback", "--with-data", "--yes")
+        assert shop.amounts() == at_v2 | dict.fromkeys(orders_of(third, "2"), 7)
 
 
 def test_a_release_that_never_served_is_rolled_back_with_its_data(tmp_path):
