@@ -36,6 +36,7 @@ BENCHMARKS = (
     "replicated_volume",
     "backup",
     "rehearsal",
+    "rollback_with_data",
     "recovery",
     "recovery_week",
     "service_network",

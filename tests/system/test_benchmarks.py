@@ -24,6 +24,7 @@ MARKS = {
     "recovery_week": (pytest.mark.timeout(600),),
     "rehearsal": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "replicated_volume": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
+    "rollback_with_data": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
 }
 
