@@ -101,7 +101,7 @@ def check(snapshots=(), *, volumes=("data", "media"), since=4, **more):
     """v1 runs from `since` until the update to v2 begins at hour 10."""
     history = periods(v0=[(1, since)], v1=[(since, 11)], v2=[(10, None)])
     cluster = facts(list(snapshots), {DATA: pin(), MEDIA: pin()}, periods=history, **more)
-    request = RestoreRequest(name="shop", at=10 * HOUR - 1, volumes=volumes)
+    request = RestoreRequest(name="shop", at=10 * HOUR - 1, allow_earlier=True, volumes=volumes)
     result = plan_restore(request, cluster)
     require_matching_data(result, cluster, request, "v1")
     return [step.volume for step in result.steps], result.hazards
@@ -151,7 +151,7 @@ def test_the_question_names_the_writes_from_before_the_update_that_are_given_up_
 
 def test_an_increment_from_before_a_release_counts_only_if_there_was_time_for_another():
     sqlite = joined(increments=[taken(hour, is_continuous=True, sequence=hour) for hour in (3, 12)])
-    assert check(continuous=sqlite, volumes=("data",))[0] == [DATA]
+    assert check(continuous=sqlite, volumes=("data",)) == ([DATA], [])
     with pytest.raises(ManorError, match="when v1 was not the running release"):
         check(continuous=sqlite, volumes=("data",), since=9.99)
 

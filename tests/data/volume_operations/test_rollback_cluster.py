@@ -98,7 +98,7 @@ def test_mariadb_and_sqlite_return_to_the_restore_point_that_a_token_has_marked(
         at_v2[shop.order()] = 7
         assert "marked a restore point" in deploy_as_ci(shop, tmp_path, 3)
         with shop.traffic() as third:
-            shop.manor("rollback", "--with-data", "--yes")
+            assert shop.manor("rollback", "--with-data", "--yes").count("hazard:") == 1
         assert shop.amounts() == at_v2 | dict.fromkeys(orders_of(third, "2"), 7)
 
 

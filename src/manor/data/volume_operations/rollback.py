@@ -68,7 +68,7 @@ class DataRollback:
         release = TargetRelease.fetch(session.connection, role, self._version)
         self._restore = Restore(
             nodes=BackupNodes(self._access),
-            request=RestoreRequest(name=self._project, at=self._moment, volumes=release.volumes),
+            request=RestoreRequest(name=self._project, at=self._moment, allow_earlier=True, volumes=release.volumes),
             accepts_hazards=options.yes,
             release=release,
         )

@@ -34,6 +34,8 @@ class RestoreRequest:
     node: str | None = None
     scope: Literal["lost", "all"] | None = None
     allow_empty: bool = False
+    # A backup that ends before `at` is no hazard, because the caller names those writes itself.
+    allow_earlier: bool = False
     # This limits a project to the volumes of these names, which are those of the release that will run on them.
     volumes: tuple[str, ...] | None = None
 

@@ -75,7 +75,7 @@ def compare_volumes(
     chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot], request: RestoreRequest, facts: ClusterFacts
 ) -> list[str]:
     """Describe each way in which the chosen backups do not belong to one moment."""
-    wanted = None if request.at is None else min(request.at, facts.asked_at or facts.now)
+    wanted = None if request.at is None or request.allow_earlier else min(request.at, facts.asked_at or facts.now)
     unchanged = [snapshot.id for snapshot in chosen if facts.is_unchanged_since(snapshot)]
     shortfalls = list(describe_shortfalls(chosen, facts.continuous, wanted, unchanged))
     if any(snapshot.in_set for snapshot in chosen):
