@@ -6,7 +6,7 @@ import pyrage
 import pytest
 from msgspec.structs import replace
 
-from manor.data.backup import databases, inside, isolated, late_logins, restore, take
+from manor.data.backup import databases, inside, isolated, late_logins, logins, restore, take
 from manor.data.backup.logins import try_logins, without_passwords
 from manor.data.backup.model import LoginTrial
 from manor.host.databases import postgres
@@ -180,6 +180,23 @@ def test_a_copied_mariadb_gets_its_passwords_before_its_first_start(machine, nod
     assert read_pending_logins(volume) is None and not (volume / "my.cnf").exists()
     database.start()
     assert database.run("mariadb -ps3cret -e 'select 1'").returncode == 1
+
+
+def test_a_server_that_is_slow_to_open_its_socket_gets_its_passwords(machine, node, request, monkeypatch):  # noqa: F811
+    start = POSTGRES.format(options="")
+    database = Database(machine, node, request, start, PSQL, "POSTGRES_USER: shop, POSTGRES_PASSWORD: one")
+    volume = copy_without_service(database, take.back_up(node, KEY), monkeypatch)
+    deploy(database, "POSTGRES_PASSWORD: one", "POSTGRES_PASSWORD: two")
+    failures, set_logins = [logins.NoLogin("no socket")], logins.set_logins
+
+    def fail_once(*arguments):
+        if failures:
+            raise failures.pop()
+        return set_logins(*arguments)
+
+    monkeypatch.setattr(logins, "set_logins", fail_once)
+    late_logins.set_if_deployed(node, KEY)
+    assert (failures, read_pending_logins(volume)) == ([], None)
 
 
 def test_a_copy_whose_passwords_cannot_be_set_does_not_start(machine, node, request, monkeypatch):  # noqa: F811

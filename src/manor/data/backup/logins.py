@@ -75,6 +75,10 @@ def may_differ(snapshot: BackupSnapshot | PendingLogins, deployed: DeployedLogin
     return snapshot.logins != deployed.digest or deployed.reads_files
 
 
+class NoLogin(ManorError):
+    """No client has logged in to an isolated copy. Its server may not have opened its socket yet."""
+
+
 @contextlib.contextmanager
 def without_passwords(volume: Path, directory: str, server: Logins) -> Iterator[None]:
     """Put a file into a staged data directory with which its server asks for no password, for the time of the block."""
@@ -129,7 +133,7 @@ def set_logins(target: Target, container: Record, server: Logins, former_user: s
     words = shell_command(server.set_script, former_user)
     ended = inside.run(target, container, words, write=output.write, within_s=_SCRIPT_WITHIN_S)
     if ended.status in (UNAVAILABLE, NO_SHELL):
-        raise ManorError("its image has no client, or the server still asks for the old password")
+        raise NoLogin("its image has no client, or the server still asks for the old password")
     if ended.status != 0:
         raise ManorError(last_errors(ended.errors) or f"the client has exited with {ended.status}")
     return ", ".join(f"`{name}`" for name in dict.fromkeys(output.content.decode(errors="replace").splitlines()))

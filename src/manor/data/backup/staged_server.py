@@ -7,11 +7,14 @@ import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path, PurePosixPath
+from typing import Final
 
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
+from manor.config.polling import polls
 from manor.data.backup import databases, inside, isolated, logins
 from manor.data.backup.continuous.replay import OTHER_BACKUP_REMEDY
 from manor.data.backup.continuous.unlogged_files import find_tablespaces
@@ -27,6 +30,9 @@ from manor.host.kernel.process import is_alive
 from manor.host.lithos_files.state import Record
 from manor.host.volumes.replaced import replaced_contents
 from manor.lithos.validation.results import Instance
+
+# A server that has just begun to run looks ready, because a copy of a running database has that one's status file.
+_SOCKET_OPENS_WITHIN_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,8 +125,7 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
             _await_recovery(database, container, recovery, first)
         if former_user is not None:
             try:
-                _await_connections(database, container)
-                notes = StagedNotes(logins=logins.set_logins(database.target, container, server_logins, former_user))
+                notes = StagedNotes(logins=_set_logins(database, container, former_user))
             except (inside.ContainerStopped, ConnectionError):
                 # The connection goes to the container's init, so losing it means that the container has exited.
                 raise isolated.Exited from None
@@ -182,6 +187,18 @@ def _has_tablespace(data: Path, path: str) -> bool:
         return any(re.fullmatch("PG_[0-9]+_[0-9]+", name) for name in list_names(data, path))
     except OSError:
         return False
+
+
+def _set_logins(database: _Database, container: Record, former_user: str) -> str:
+    """Set the logins once the server takes connections, and return their names."""
+    assert database.server.logins is not None
+    set_logins = partial(logins.set_logins, database.target, container, database.server.logins, former_user)
+    for _ in polls(_SOCKET_OPENS_WITHIN_S, POLL_S):
+        _await_connections(database, container)
+        with contextlib.suppress(logins.NoLogin):
+            return set_logins()
+    _await_connections(database, container)
+    return set_logins()
 
 
 def _await_connections(database: _Database, container: Record) -> None:
