@@ -13,6 +13,7 @@ from manor.http.errors import HttpProblem
 from manor.model.responses import MarkedVolume
 from manor.model.schedule_parts import Schedule
 from manor.model.volumes.node_copies import copy_on
+from manor.model.volumes.pin import ContinuousBackup
 from manor.verwalter.api.volume_backups import RestorePoints
 from tests.data.backup.continuous.test_plan import MEDIA
 from tests.data.backup.test_restore_plan import DATA, pin
@@ -60,6 +61,14 @@ def test_each_volume_is_marked_on_its_node_in_one_set_with_files_after_databases
     assert [(key, node) for key, node, _ in nodes.marked] == [(DATA, "a"), (MEDIA, "b"), (SQLITE, "a"), *again]
     assert len({set_id for *_, set_id in nodes.marked}) == 1
     assert nodes.lines == ["shop: marked a restore point before the migration"]
+
+
+def test_a_server_without_a_stream_is_marked_last_if_the_other_volumes_can_reach_any_moment(nodes, monkeypatch):
+    continuous = msgspec.structs.replace(pin(), continuous=ContinuousBackup())
+    nodes = Nodes(dict.fromkeys((DATA, MEDIA, SQLITE), continuous))
+    monkeypatch.setattr(backup_first, "server_volumes", lambda _: {DATA})
+    backup_first.mark_restore_point(nodes, "shop")
+    assert [key for key, *_ in nodes.marked] == [MEDIA, SQLITE, DATA]
 
 
 def test_a_failure_stops_the_deployment_and_names_the_way_around(nodes):

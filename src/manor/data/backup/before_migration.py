@@ -12,7 +12,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.data.backup import on_node, protocol
-from manor.data.backup.continuous import maintenance, moments
+from manor.data.backup.continuous import increments, maintenance, moments
 from manor.data.backup.continuous.jobs import Outcome, call_within
 from manor.data.backup.continuous.repository import list_continuous
 from manor.data.backup.model import failure_of
@@ -41,7 +41,8 @@ def _catch_up(node: Node, key: str) -> bool:
     if continuity is None or not node.has_continuous_backups():
         return False
     if not continuity.is_wal:
-        return maintenance.catch_up_files(node, key)
+        # An unchanged volume gets one too, or nothing would show that it has not changed since its last increment.
+        return increments.back_up_changes(node, key, is_streamable=False, is_last=True).protected_until is not None
     asked_at = now_ms()
     maintenance.upload_wal(node, key.partition("/")[0])
     spans = moments.spans(list_continuous(node.restic()).of_volume(key))

@@ -110,7 +110,7 @@ def _paused_or_unsafe(target: Target, work: Path) -> Capture:
         return copy_server(target, work)
     except CannotCopy:
         files = copy_sqlite(target, work) or Capture("live")
-        return replace(files, method=UNSAFE) if containers_using(target) else files
+        return replace(files, method=UNSAFE, has_plain_files=False) if containers_using(target) else files
 
 
 def describe_unsafe(target: Target) -> str:

@@ -162,6 +162,8 @@ class Capture:
     source: Path | None = None
     # A spare is taken along with another backup, by a second method, and is restored only by its id.
     spare: bool = False
+    # The only databases are SQLite's. All other files are read as in a volume without a database.
+    has_plain_files: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

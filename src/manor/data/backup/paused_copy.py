@@ -62,7 +62,7 @@ def copy_sqlite(target: Target, work: Path) -> Capture | None:
         return None
     paths = with_sqlite_logs(databases)
     copy_paused(target, work, work / "copies", paths)
-    return Capture("paused", excludes=[*paths, *(f"{path}-shm" for path in databases)])
+    return Capture("paused", excludes=[*paths, *(f"{path}-shm" for path in databases)], has_plain_files=True)
 
 
 def with_sqlite_logs(databases: Sequence[str]) -> list[str]:

@@ -230,6 +230,8 @@ def tags_of(snapshot: SnapshotRecord, kind: str = BACKUP_TAG) -> list[str]:
         tags.append(f"tables={'yes' if snapshot.has_tables else 'no'}")
     if snapshot.spare:
         tags.append("spare")
+    if snapshot.has_plain_files:
+        tags.append("plain-files")
     return [*tags, "restored"] if snapshot.restored else tags
 
 
@@ -265,6 +267,7 @@ def record_of(listed: Listed) -> SnapshotRecord:
         release=unquote(tags.get("release", "")),
         set_id=unquote(tags.get("set", "")),
         copy_of=unquote(tags.get("copy-of", "")) or msgspec.UNSET,
+        has_plain_files="plain-files" in tags or msgspec.UNSET,
         logins=tags.get("logins", ""),
         login=unquote(tags.get("login", "")),
         has_tables=tags["tables"] == "yes" if "tables" in tags else None,

@@ -24,6 +24,7 @@ from manor.data.backup.continuous.unlogged_files import install_settings
 from manor.data.backup.drill_lock import end_drills, without_drill
 from manor.data.backup.model import DumpDeferred, Restored, StagedNotes, Target
 from manor.data.backup.node import Node, now_ms
+from manor.data.backup.paused_copy import with_sqlite_logs
 from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, DumpBackup, ReplayedBase, StoredBackup
 from manor.data.backup.sparse_files import download, plan_download
 from manor.data.backup.staged_server import prepare_database
@@ -50,28 +51,32 @@ def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
     data, dump = scratch / "files", scratch / "dump"
     if dump.exists():
         data.mkdir()
-    _move_copies(scratch / "copies", data)
+    copied = _move_copies(scratch / "copies", data)
     if wal is not None:
         install_wal(wal, data)
     if wal is not None and isinstance(snapshot, ReplayedBase) and snapshot.replay.settings:
         install_settings(restic, snapshot.replay.settings, data, wal.stream.directory, scratch / "settings")
     snapshot.apply_owner(data)
     if isinstance(snapshot, CompletedFiles):
-        bring_to_moment(restic, snapshot, data, scratch / "later")
+        bring_to_moment(restic, snapshot, data, scratch / "later", with_sqlite_logs(copied))
     found = dump if dump.exists() else None
     recovery = None if wal is None else wal.recovery
     service, has_tables = (snapshot.service, snapshot.has_tables) if isinstance(snapshot, DumpBackup) else ("", None)
     return Restored(data, found, snapshot.method, service, snapshot.time, has_tables, recovery)
 
 
-def _move_copies(copies: Path, data: Path) -> None:
+def _move_copies(copies: Path, data: Path) -> list[str]:
+    """Put the consistent copies into their places, and return their paths in the volume."""
+    paths = []
     for directory, _, names in os.walk(copies):
         parent = open_beneath_no_symlinks(data, os.path.relpath(directory, copies), os.O_PATH)
         try:
             for name in names:
                 os.rename(os.path.join(directory, name), name, dst_dir_fd=parent)
+                paths.append(os.path.relpath(os.path.join(directory, name), copies))
         finally:
             os.close(parent)
+    return paths
 
 
 def measure(node: Node, snapshot: BackupSnapshot | None, key: str) -> Space:

@@ -28,7 +28,9 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     source = f"{short_id(snapshot)} of {snapshot.volume}, {format_time(snapshot.time)} ({place})"
     if is_continuous:
         reach = ", since when it has not changed" if facts.is_unchanged_since(snapshot) else ""
-        if isinstance(snapshot, CompletedFiles):
+        if isinstance(snapshot, CompletedFiles) and snapshot.has_plain_files:
+            reach = f" for SQLite, and {format_moment(snapshot.later_files.moment)} for files not changed again later"
+        elif isinstance(snapshot, CompletedFiles):
             reach = _describe_older("files", snapshot.time, "were deleted, or changed again later")
         elif isinstance(snapshot, ReplayedBase) and snapshot.replay.settings_until is not None:
             reach = _describe_older("settings", snapshot.replay.settings_until, "changed again later")

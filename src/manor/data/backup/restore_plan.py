@@ -97,7 +97,8 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
                 snapshot, last_timeline=facts.continuous.last_timeline(key, snapshot.volume)
             )
         plan.steps.append(RestoreStep(volume=key, node=node, snapshot=snapshot, replaces=facts.condition(key)))
-        if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
+        may_have_accounts = snapshot and snapshot.method not in _WITHOUT_ACCOUNTS and not snapshot.has_plain_files
+        if snapshot is not None and snapshot.volume != key and may_have_accounts:
             source = snapshot.volume.partition("/")[0]
             plan.warnings.append(
                 f"in {key}, a PostgreSQL, MariaDB or MySQL service gets the password of its own login variables;"

@@ -45,7 +45,7 @@ def _release_of(snapshot: BackupSnapshot, facts: ClusterFacts) -> str:
         taken_at, moment = snapshot.replay.base_time, snapshot.time
     elif facts.is_unchanged_since(snapshot):
         taken_at, moment = snapshot.time, facts.now
-    elif isinstance(snapshot, CompletedFiles):
+    elif isinstance(snapshot, CompletedFiles) and not snapshot.has_plain_files:
         taken_at, moment = snapshot.time, snapshot.reaches
     else:
         return snapshot.release

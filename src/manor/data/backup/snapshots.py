@@ -107,6 +107,9 @@ class SnapshotFacts(msgspec.Struct, frozen=True, kw_only=True):
     # This is set if its project was a quiet copy, and names the copied one.
     copy_of: str | msgspec.UnsetType = msgspec.UNSET
 
+    # This is set if the volume has SQLite databases, and its other files were read like plain files.
+    has_plain_files: bool | msgspec.UnsetType = msgspec.UNSET
+
     # `history.trace` sets these two. If it has corrected `time`, `dated` is what the node's clock said.
     stale: bool = False
     dated: int = 0
@@ -124,8 +127,8 @@ class _Snapshot(SnapshotFacts, frozen=True, kw_only=True):
 
     @property
     def reaches(self) -> int:
-        """The moment that a restore of it gives."""
-        return self.later_files.moment if isinstance(self, CompletedFiles) else self.time
+        """The moment that a restore of it gives. Beside SQLite, that is the moment of the databases."""
+        return self.later_files.moment if isinstance(self, CompletedFiles) and not self.has_plain_files else self.time
 
     @property
     def recorded_time(self) -> int:
@@ -225,7 +228,7 @@ class ReplayedBase(_Snapshot, frozen=True, kw_only=True):
 
 
 class CompletedFiles(_Snapshot, frozen=True, kw_only=True):
-    """A backup of files, brought to a moment from the volume's next one."""
+    """A backup of files, brought to a moment from the volume's next one. Its SQLite databases stay as they are."""
 
     later_files: LaterFiles
 

@@ -189,7 +189,7 @@ def store(
     """
     restic = node.restic()
     place = place or target.path.resolve()
-    tags = tags_of(snapshot.record(), tag)
+    tags = tags_of(replace(snapshot, has_plain_files=capture.has_plain_files).record(), tag)
     words = ["backup", "--json", "--quiet", f"--host={snapshot.node}", f"--tag={','.join(tags)}"]
     if time is not None:
         words.append(f"--time={datetime.fromtimestamp(time / 1000, UTC):%Y-%m-%d %H:%M:%S.%f}")

@@ -14,6 +14,7 @@ from manor.data.volume_operations.backup_sets import back_up_together, take_in_o
 from manor.data.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
 from manor.data.volume_operations.last_backup import request_backup
 from manor.model.responses import MarkedVolume
+from manor.model.views.migrations import server_volumes
 from manor.model.views.protection import Coverage, covered_volumes
 from manor.model.volumes.node_copies import node_of_copy
 
@@ -65,7 +66,10 @@ def mark_restore_point(transfer: VolumeAccess, project: str) -> None:
             transfer.warn(f"{key}: {marked.doubt}")
         return marked
 
-    if list(take_in_order(schedule, hosts, mark)):
+    # A rollback loses what a server without a stream writes after its increment, so such a server comes last.
+    servers = server_volumes(schedule)
+    first = [key for key, pin in pins.items() if pin.continuous and (pin.continuous.is_wal or key not in servers)]
+    if list(take_in_order(schedule, hosts, mark, first)):
         transfer.say(f"{project}: marked a restore point before the migration")
 
 

@@ -15,6 +15,7 @@ from manor.data.backup.snapshots import BackupSnapshot
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.model.responses import MarkedVolume
 from manor.model.schedule_parts import Schedule
+from manor.model.views.migrations import server_volumes
 
 _Taken = TypeVar("_Taken", "Attempt", MarkedVolume)
 
@@ -44,17 +45,18 @@ def back_up_together(nodes: BackupNodes, keys: Collection[str]) -> Iterator[Atte
     return take_in_order(nodes.transfer.schedule(), keys, partial(_attempt, nodes))
 
 
-def take_in_order(schedule: Schedule, keys: Collection[str], take: Callable[[str, str], _Taken]) -> Iterator[_Taken]:
-    """Call `take` with each volume and the id of the set, databases first.
+def take_in_order(
+    schedule: Schedule, keys: Collection[str], take: Callable[[str, str], _Taken], first: Collection[str] = ()
+) -> Iterator[_Taken]:
+    """Call `take` with each volume and the id of the set. After `first` come servers, SQLite, and then files.
 
-    A volume of files is taken again if an unforeseen database has followed it.
+    A volume with SQLite may have uploads too. A volume of files is taken again if an unforeseen database has followed.
     """
     set_id = secrets.token_hex(4)
-    databases = database_volumes(schedule)
+    servers, databases = server_volumes(schedule), database_volumes(schedule)
+    ordered = sorted(keys, key=lambda key: (key not in first, key not in servers, key not in databases, key))
     for project in sorted({key.partition("/")[0] for key in keys}):
-        own = sorted(
-            (key for key in keys if key.startswith(f"{project}/")), key=lambda key: (key not in databases, key)
-        )
+        own = [key for key in ordered if key.startswith(f"{project}/")]
         taken_files: list[str] = []
         overtaken: list[str] = []
         for key in own:

@@ -190,7 +190,7 @@ def with_last_uploads(plan: RestorePlan) -> RestorePlan:
     steps = []
     for step in plan.steps:
         if isinstance(snapshot := step.snapshot, CompletedFiles):
-            later_files = structs.replace(snapshot.later_files, moment=snapshot.reaches + FILE_CLOCK_LAG_MS)
+            later_files = structs.replace(snapshot.later_files, moment=snapshot.later_files.moment + FILE_CLOCK_LAG_MS)
             snapshot = structs.replace(snapshot, later_files=later_files)
         steps.append(replace(step, snapshot=snapshot))
     return replace(plan, steps=steps)

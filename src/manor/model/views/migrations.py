@@ -28,6 +28,12 @@ def release_of_data(schedule: Schedule, key: str) -> str:
 def known_databases(schedule: Schedule) -> set[str]:
     """Return the volumes on which a node has seen a server run, or whose last backup has found a database."""
     found = {key for key, pin in schedule.all_pins.items() if pin.off_site is not None and pin.off_site.has_database}
+    return found | server_volumes(schedule)
+
+
+def server_volumes(schedule: Schedule) -> set[str]:
+    """Return the volumes on which a node has seen a database server run."""
+    found: set[str] = set()
     for name, role in schedule.roles.items():
         volumes = schedule.partial_state_of(name).databases
         found.update(f"{role.sandbox}/{volume}" for volume in volumes.values())

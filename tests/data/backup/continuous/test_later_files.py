@@ -1,8 +1,11 @@
 """Between two increments, a file is as at the moment or as in the earlier one, and never as it was afterwards."""
 
+import contextlib
 import os
+import sqlite3
 import stat
 import subprocess
+import sys
 import time
 
 import pytest
@@ -50,7 +53,7 @@ def between(node, monkeypatch):  # noqa: F811
 def tree_of(top):
     def describe(path):
         status = path.lstat()
-        content = os.readlink(path) if path.is_symlink() else path.read_text() if path.is_file() else None
+        content = os.readlink(path) if path.is_symlink() else path.read_text("latin-1") if path.is_file() else None
         return stat.filemode(status.st_mode), status.st_uid, content
 
     return {str(path.relative_to(top)): describe(path) for path in (top, *top.rglob("*"))}
@@ -141,3 +144,19 @@ def test_a_hundred_thousand_uploads_return_to_a_moment(node, between, later):  #
         f"{uploads(100_001, 101_000)}; rm flat/1??; cp -p flat/2 flat/3",
     )
     assert fetched(node, order) == tree
+
+
+@pytest.mark.parametrize("afterwards", ["sql 'delete from t'", "mv app.db renamed.db"])
+def test_uploads_beside_sqlite_reach_the_moment_without_the_database(node, between, tmp_path, afterwards):  # noqa: F811
+    program = "import sqlite3, sys; sqlite3.connect('app.db').executescript(sys.argv[1])"
+    sql = f'sql() {{ {sys.executable} -c "{program}" "$1"; }}; '
+    snapshot, _ = between(
+        f"{sql}sql 'create table t as select 1'; echo 1 > early",
+        "echo 2 > late; touch app.db-journal",
+        f"{sql}{afterwards}; echo 3 > too-late",
+    )
+    data = restore.fetch(node, snapshot, tmp_path / "fetched").data
+    assert sorted(os.listdir(data)) == ["app.db", "early", "late"]
+    with contextlib.closing(sqlite3.connect(data / "app.db")) as database:
+        assert database.execute("select * from t").fetchall() == [(1,)]
+    assert snapshot.reaches == snapshot.time

@@ -107,9 +107,10 @@ def with_later_files(
     if not continuing:
         return chosen
     following, *afterwards = continuing
-    if (chosen.method, following.method) != (FILES, FILES) or not (chosen.is_continuous or following.is_continuous):
+    is_plain = chosen.method == following.method == FILES or (chosen.has_plain_files and following.has_plain_files)
+    if not is_plain or not (chosen.is_continuous or following.is_continuous):
         return chosen
-    witnesses = [snapshot.id for snapshot in afterwards if snapshot.method == FILES]
+    witnesses = [snapshot.id for snapshot in afterwards if snapshot.method == FILES or snapshot.has_plain_files]
     if is_current and following.is_continuous and not afterwards:
         witnesses.append(following.id)
     witness = next(iter(witnesses), "")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -37,21 +37,27 @@ def last_change(restic: Restic, snapshot: BackupSnapshot) -> int:
     return SnapshotFiles(restic, snapshot.id).last_change(latest)
 
 
-def bring_to_moment(restic: Restic, snapshot: CompletedFiles, data: Path, scratch: Path) -> None:
-    """Apply the `later_files` of a snapshot that was downloaded to `data`. Raises BackupFailed, OSError."""
+def bring_to_moment(restic: Restic, snapshot: CompletedFiles, data: Path, scratch: Path, kept: Collection[str]) -> None:
+    """Apply the `later_files` of a snapshot that was downloaded to `data`. Raises BackupFailed, OSError.
+
+    The paths in `kept` stay as they are, because a database must not get a log of another time.
+    """
     later = snapshot.later_files
     earlier = SnapshotFiles(restic, snapshot.id)
     if (changed_at := earlier.last_change(later.snapshot_time)) > later.moment:
         cause = f"the backup {snapshot.id[:8]} was still being taken at that moment, and has later changes"
         raise BackupFailed("method", f"{cause}; use `--at {format_moment(changed_at)}`, or an earlier time")
-    apply_later_files(restic, earlier, later, data, scratch)
+    apply_later_files(restic, earlier, later, data, scratch, kept)
 
 
-def apply_later_files(restic: Restic, earlier: SnapshotFiles, later: LaterFiles, data: Path, scratch: Path) -> None:
+def apply_later_files(
+    restic: Restic, earlier: SnapshotFiles, later: LaterFiles, data: Path, scratch: Path, kept: Collection[str] = ()
+) -> None:
     following = SnapshotFiles(restic, later.snapshot)
     witnesses = {"": None, later.snapshot: following}
     witness = witnesses.get(later.witness, SnapshotFiles(restic, later.witness))
     changes = Comparison(earlier=earlier, later=following, witness=witness, moment=later.moment).changes()
+    changes = [change for change in changes if str(change.path.relative_to(TOP)) not in kept]
     # Outdated files are removed first, to free their space.
     for change in changes:
         _make_way(change, data)

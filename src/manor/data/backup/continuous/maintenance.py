@@ -106,23 +106,20 @@ def catch_up(node: Node, project: str) -> list[str]:
         return []
     upload_wal(node, project)
     pins = node.schedule().all_pins
-    own = (key for key in node.statuses() if key.startswith(f"{project}/") and key in pins)
-    return [key for key in own if pins[key].host == node.name and catch_up_files(node, key)]
-
-
-def catch_up_files(node: Node, key: str) -> bool:
-    """Take an increment of a volume that has no stream, if it has changed. Return whether its last one is current."""
-    continuity = node.status(key).continuity
-    if continuity is None or continuity.is_wal or not node.target(key).path.exists():
-        return False
-    back_up = partial(_back_up_when_free, node, key, is_streamable=not continuity.obstacle)
-    try:
-        if (increment := back_up()).has_stored_files:
-            # A second pass confirms the first increment, or becomes its witness (see `LaterFiles`).
-            increment = back_up()
-    except BlockingIOError:
-        return False
-    return bool(increment.protected_until)
+    current = []
+    for key, status in node.statuses().items():
+        continuity = status.continuity
+        is_own = key.partition("/")[0] == project and key in pins and pins[key].host == node.name
+        if not is_own or continuity is None or continuity.is_wal or not node.target(key).path.exists():
+            continue
+        with contextlib.suppress(BlockingIOError):
+            back_up = partial(_back_up_when_free, node, key, is_streamable=not continuity.obstacle)
+            if (increment := back_up()).has_stored_files:
+                # A second pass confirms the first increment, or becomes its witness (see `LaterFiles`).
+                increment = back_up()
+            if increment.protected_until:
+                current.append(key)
+    return current
 
 
 def _back_up_when_free(node: Node, key: str, *, is_streamable: bool) -> increments.Increment:
