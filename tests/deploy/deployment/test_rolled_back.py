@@ -105,3 +105,14 @@ def test_a_restore_point_is_marked_between_the_upload_and_the_migration(
         add_migration("image2")
     project.manor(f"deploy --no-build --version v99999999 {option}")
     assert marks == [["v99999999"]] * is_marked
+
+
+def test_a_migration_of_restored_data_gets_a_restore_point_without_a_change_to_the_code(project, monkeypatch):
+    add_migration("image2")
+    project.manor("deploy --no-build --version v99999999")
+    restore(project)
+    marks = []
+    monkeypatch.setattr(ClusterFacts, "has_backups", True)
+    monkeypatch.setattr(ProjectData, "mark_restore_point", lambda *_: marks.append(list(project.cluster.changes)))
+    project.manor("deploy --no-build")
+    assert marks == [[]] and project.cluster.changes

@@ -46,9 +46,10 @@ def deployment_of(
         wanted = Wanted(release=release.spec, orphans=tuple(orphans), hazards=release.hazards)
     else:
         wanted = Wanted(migrations=pending_jobs(fetch_schedule(reads), release.name))
-        if not (dry_run and release.spec.project):
+        if not (wanted.migrations or (dry_run and release.spec.project)):
             return Change(ProjectState(name=release.name), wanted, role, release)
-        wanted = structs.replace(wanted, same_release=release.spec)
+        if dry_run and release.spec.project:
+            wanted = structs.replace(wanted, same_release=release.spec)
     state = fetch_state(reads, release.name, role, release.spec)
     return Change(state, wanted, role, release)
 
