@@ -17,6 +17,7 @@ from tests.data.backup.test_cluster import sftp_repository
 from tests.deploy.compose.deployment import Deployer
 from tests.deploy.compose.stand_in_images import files_layer, write_postgres
 from tests.lithos.stand_ins.images import unpacked_packages
+from tests.restores.shop import printed
 from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -144,6 +145,13 @@ def test_a_copy_on_another_cluster_is_quiet_under_the_same_name_while_production
         assert [caller for caller in calls if caller.startswith("copy")] == []
         manor("copy", "start", "--allow-outbound")
         wait_until(lambda: calls["copy/mailer"], "the copy's calls", within_s=240)
+
+        # Another restore makes it quiet again, and undoing that ends it.
+        restored = manor("copy", "backup", "restore", "shop", *from_live, "--yes")
+        assert "quiet copy" in manor("copy", "ps")
+        earlier_calls = calls["copy/mailer"]
+        assert "no longer a quiet copy" in manor("copy", *printed("to go back", restored))
+        wait_until(lambda: calls["copy/mailer"] > earlier_calls, "the worker's calls", within_s=240)
 
         cluster.kill_node("node1")
         assert "this is a recovery" in manor("copy", "backup", "restore", "shop", *from_live, "--dry-run", "--yes")

@@ -3,6 +3,7 @@
 from datetime import UTC, datetime
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -22,8 +23,9 @@ from manor.data.volume_operations.rollback import (
     with_last_uploads,
 )
 from manor.data.volume_operations.submission import describe_way_back
-from manor.data.volume_operations.undo import find_kept
+from manor.data.volume_operations.undo import find_kept, with_earlier_quietness
 from manor.model.responses import RoleInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.events import Period
 from manor.model.volumes.operation import Operation, ReleaseSwitch, Step
 from manor.model.volumes.pin import Fill, KeptContent
@@ -226,3 +228,32 @@ def test_stale_copies_that_were_set_aside_are_no_way_back(cause):
     steps = [Step(volume=key, target="a", generation=1, **cause) for key in (DATA, MEDIA)]
     lines = describe_way_back("1", Operation(reason="", steps=steps, kept=dict.fromkeys((DATA, MEDIA), "/kept")))
     assert len(lines) == 2 and "to go back" not in "".join(lines)
+
+
+@pytest.mark.parametrize(
+    ("quiet_since", "was_copy_of", "media_filled_at", "copy_of", "ends_copy", "verb"),
+    [
+        pytest.param(None, "", 1, "", False, None, id="never a copy"),
+        pytest.param(20, "", 1, "", True, None, id="this restore has made the copy"),
+        pytest.param(20, "", 20, "", False, "stays", id="it has created another volume"),
+        pytest.param(30, "", 1, "", False, "stays", id="another copy has followed"),
+        pytest.param(20, "live", 1, "", False, "stays", id="it has renewed a copy"),
+        pytest.param(None, "live", 1, "live", False, "becomes", id="copied data comes back"),
+    ],
+)
+def test_an_undo_leaves_a_project_as_quiet_as_it_was(
+    quiet_since, was_copy_of, media_filled_at, copy_of, ends_copy, verb
+):
+    content = KeptContent(
+        operation="1", directory="", volumes=(DATA,), stopped_at=19, generation=20, copy_of=was_copy_of
+    )
+    cluster = {"volumes": msgspec.to_builtins({MEDIA: replace(pin(), fill=Fill(generation=media_filled_at))})}
+    document = {"state": {"_cluster": cluster}}
+    if quiet_since is not None:
+        cluster["quiet_copies"] = {"shop": {"source": "live", "generation": quiet_since}}
+        document["quiet"] = {"shop": "live"}
+    undo = Operation(reason="", steps=[Step(volume=DATA, target="a", generation=20)], kept={DATA: "/kept"})
+    operation, warnings = with_earlier_quietness(undo, content, Schedule(document))
+    assert (operation.copy_of, operation.ends_copy) == (copy_of, ends_copy)
+    assert [warning.split()[1] for warning in warnings] == [verb] * (verb is not None)
+    assert ("--undo" in describe_way_back("2", operation)[-1]) == bool(copy_of or ends_copy)

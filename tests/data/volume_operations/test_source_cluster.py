@@ -56,3 +56,11 @@ def test_only_a_sign_of_life_makes_the_copy_quiet(tmp_path, monkeypatch, saved, 
     plan_quiet_copy(SimpleNamespace(schedule=Schedule), result, cluster)
     assert result.copy_of == "shop" * is_quiet
     assert ("becomes a quiet copy of another cluster's shop" if is_quiet else "is a recovery") in result.warnings[-1]
+
+
+@pytest.mark.parametrize(("copy_of", "is_hazard"), [("live", True), ("other", False)])
+def test_a_copy_needs_a_yes_to_replace_its_own_original(copy_of, is_hazard):
+    cluster = facts([taken(10, copy_of=copy_of)], {"live/data": pin()})
+    result = plan(cluster, into="live")
+    plan_quiet_copy(SimpleNamespace(schedule=Schedule), result, cluster)
+    assert ["`manor backup restore live -p shop`" in hazard for hazard in result.hazards] == [True] * is_hazard

@@ -63,10 +63,10 @@ class Copy(WatchedProject):
         if not self.has_releases:
             document["runtime"] = {}
 
-    def restore(self, source="production", id=OPERATION):
+    def restore(self, source="production", id=OPERATION, **fields):
         pin = self.schedule.pins["shop/data"]
         step = {"volume": "shop/data", "target": pin.host, "generation": pin.generation}
-        operation = {"reason": "a restore", "steps": [step], "copy_of": source}
+        operation = {"reason": "a restore", "steps": [step], "copy_of": source, **fields}
         assert answer_to(self.play, role="_cluster", action="start_volume_operation", id=id, operation=operation)["ok"]
         self.run(30)
 
@@ -107,6 +107,17 @@ def test_workers_and_jobs_stay_stopped_until_outbound_traffic_is_allowed(shop):
 
     shop.restore(id="1" * 16)
     assert (shop.active(), shop.isolated()) == ({"web", "db"}, ["shop"])
+
+
+@pytest.mark.parametrize("error", ["", "the disk is full"])
+def test_only_a_completed_undo_ends_the_quiet(shop, error):
+    shop.restore()
+    shop.error = error
+    shop.restore(source="", id="1" * 16, ends_copy=True)
+    assert (shop.active(), shop.isolated()) == (({"web", "db"}, ["shop"]) if error else (ALL, []))
+    shop.error = ""
+    shop.restore(id="2" * 16)
+    assert shop.isolated() == ["shop"]
 
 
 def test_a_leader_without_the_releases_starts_no_worker(shop):

@@ -44,6 +44,13 @@ def plan_quiet_copy(access: VolumeAccess, plan: RestorePlan, facts: ClusterFacts
                 f"the cluster {snapshot.cluster[:8]} shows no sign of running {target}, so this is a recovery, and the"
                 " workers and scheduled jobs will run on its data; for a quiet copy, restore with `-p NAME`"
             )
+    if plan.copy_of not in ("", target) and schedule.quiet_source(target) is None:
+        replaced = (step.snapshot for step in plan.steps if step.snapshot and step.replaces == "live")
+        if any(snapshot.copy_of == target for snapshot in replaced):
+            plan.hazards.append(
+                f"{plan.copy_of} is a copy of {target}, and would replace its original;"
+                f" to renew the copy instead, run `manor backup restore {target} -p {plan.copy_of}`"
+            )
     if plan.copy_of:
         plan.warnings += _describe_copy(access, schedule, target, plan.copy_of)
 

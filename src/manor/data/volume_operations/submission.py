@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.config.errors import ManorError
 from manor.config.findings import warning_line
 from manor.data.backup.snapshots import STORED
@@ -60,7 +62,8 @@ def describe_way_back(id: str, operation: Operation) -> list[str]:
         for step in operation.steps
         if step.volume in operation.kept
     }
-    if len(operation.steps) == 1 and operation.switch is None:
+    # A load would change neither the release nor whether the project is quiet.
+    if len(operation.steps) == 1 and operation.switch is None and not (operation.copy_of or operation.ends_copy):
         return [f"the previous content is kept; to go back: manor volumes load {key} {kept[key]}" for key in kept]
     lines = [f"{key}: the previous content is kept in {place}" for key, place in kept.items()]
     if kept and all(step.keeps_live_copy and step.volume in kept for step in operation.steps if step.generation):
@@ -147,6 +150,8 @@ class Operations:
     ) -> Operation:
         """Carry out an operation. `daemons` are those of the release that it switches to."""
         await_runs(self.agent, operation.volumes, self.say)
+        quiet_source = fetch_schedule(self._connection).quiet_source(operation.project)
+        operation = replace(operation, was_copy_of=quiet_source or "")
         id = secrets.token_hex(8)
         key = secrets.token_bytes(KEY_BYTES)
         snapshots = filter(None, (content.snapshot for content in contents.values()))

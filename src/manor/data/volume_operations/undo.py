@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from manor.config.errors import ManorError, NotFound
 from manor.data.backup.choice.facts import is_selected
 from manor.data.backup.history import format_time
@@ -13,6 +15,7 @@ from manor.data.volume_operations.access import VolumeAccess
 from manor.data.volume_operations.lookup import fetch_inventory, live_node
 from manor.data.volume_operations.target_release import TargetRelease
 from manor.data.volume_operations.verify import verify_operation
+from manor.model.quiet_copy import describe_quiet
 from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import has_run_since, migration_hazards, migration_warnings
 from manor.model.volumes.operation import Operation, Step
@@ -38,6 +41,8 @@ class UndoPlan:
             ]
         if (switch := self.operation.switch) is not None and switch.version != switch.replaces:
             lines.append(f"{switch.role}: {switch.version} replaces {switch.replaces} in the same pause")
+        if self.operation.ends_copy:
+            lines.append(f"{self.operation.project} is then no longer a quiet copy, and runs its workers again")
         return lines
 
 
@@ -84,15 +89,34 @@ def plan_undo(access: VolumeAccess, project: str, id: str) -> UndoPlan:
     first = next(iter(kept.values()))
     releases = {key: _release_of_kept(schedule, key, first) for key in kept}
     operation = Operation(reason="the undoing of a restore", steps=steps, request=_request(id), releases=releases)
+    operation, warnings = with_earlier_quietness(operation, first, schedule)
     if not first.release:
-        warnings, hazards = migration_warnings(schedule, releases), migration_hazards(schedule, releases)
+        warnings += migration_warnings(schedule, releases)
+        hazards = migration_hazards(schedule, releases)
         return UndoPlan(operation=operation, kept=kept, warnings=warnings, hazards=hazards)
     release = TargetRelease.fetch(access.connection, first.role, first.release)
     hazards = []
     running = release.switch.replaces
     if running != first.release and not _is_last_change(schedule, first):
         hazards.append(f"{running} has come into force since that rollback, and {first.release} would replace it too")
-    return UndoPlan(operation=release.attach_to(operation, "a return"), kept=kept, release=release, hazards=hazards)
+    operation = release.attach_to(operation, "a return")
+    return UndoPlan(operation=operation, kept=kept, release=release, warnings=warnings, hazards=hazards)
+
+
+def with_earlier_quietness(operation: Operation, kept: KeptContent, schedule: Schedule) -> tuple[Operation, list[str]]:
+    """Return an undo that also makes the project quiet or not, as it was with that content, and the warnings."""
+    project = operation.project
+    source = schedule.quiet_source(project)
+    if source is None:
+        warnings = [describe_quiet(project, kept.copy_of, verb="becomes")] if kept.copy_of else []
+        return replace(operation, copy_of=kept.copy_of), warnings
+    copy = schedule.cluster.quiet_copies.get(project)
+    others = (pin for key, pin in schedule.all_pins.items() if is_selected(key, project) and key not in kept.volumes)
+    # A later restore, or a volume that this one has created, leaves copied data in the project.
+    is_only_copy = copy is not None and copy.generation == kept.generation
+    if is_only_copy and not kept.copy_of and all(pin.origin < kept.generation for pin in others):
+        return replace(operation, ends_copy=True), []
+    return operation, [describe_quiet(project, source, verb="stays")]
 
 
 def _is_last_change(schedule: Schedule, kept: KeptContent) -> bool:

@@ -57,6 +57,8 @@ class Coordinator:
             mounts=operation.mounts,
             releases=operation.releases,
             copy_of=operation.copy_of,
+            was_copy_of=operation.was_copy_of,
+            ends_copy=operation.ends_copy,
         )
         self.operations[id] = self._enter(fresh, Phase.PREPARING)
 
@@ -287,4 +289,5 @@ def _describe_kept(id: str, operation: Operation, path: str) -> KeptContent:
         generation=operation.generation,
         release="" if switch is None else switch.replaces,
         role="" if switch is None else switch.role,
+        copy_of=operation.was_copy_of,
     )

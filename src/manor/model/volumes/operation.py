@@ -107,6 +107,10 @@ class Operation(_Record, frozen=True, kw_only=True):
     releases: dict[str, str] = {}
     # The content is that of this other project, which makes the volumes' project a quiet copy.
     copy_of: str = ""
+    # The project is a quiet copy of this one as the operation begins, so an undo must make it quiet again.
+    was_copy_of: str = ""
+    # It puts back the project's own content in place of all that was copied, so the project is no longer quiet.
+    ends_copy: bool = False
     phase: int = Phase.PREPARING.value
     phase_ts: int = 0
     # This is the epoch of the leader that began the phase.

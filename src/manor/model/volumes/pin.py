@@ -121,6 +121,8 @@ class KeptContent(_Record, frozen=True, kw_only=True):
     # If the operation also set the release of a role, these are the release before it and that role.
     release: str = ""
     role: str = ""
+    # Its project was a quiet copy of this one.
+    copy_of: str = ""
 
 
 class VolumePin(_Record, frozen=True, kw_only=True):

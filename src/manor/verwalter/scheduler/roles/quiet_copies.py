@@ -44,7 +44,7 @@ class QuietCopies:
         role.quiet = None if copy is None else QuietInfo(source=copy.source, stopped=find_stopped(role, copy))
 
     def record_commits(self) -> None:
-        """Record the restores that are committed, and forget the copies whose volumes have all been deleted."""
+        """Record the restores that are committed or undone, and forget the copies that have no volume left."""
         cluster = self.cluster
         for sandbox, operation in self._restores():
             known = cluster.quiet_copies.get(sandbox)
@@ -54,6 +54,11 @@ class QuietCopies:
             pins = filter(None, map(cluster.volumes.get, operation.volumes))
             if any(pin.created_ts <= operation.generation for pin in pins):
                 cluster.quiet_copies[sandbox] = self._new_copy(sandbox, operation)
+        for operation in cluster.volume_operations.values():
+            known = cluster.quiet_copies.get(operation.project)
+            is_undone = operation.ends_copy and set(operation.swapped) == set(operation.volumes)
+            if is_undone and known is not None and known.generation < operation.generation:
+                cluster.quiet_copies[operation.project] = replace(known, is_outbound_allowed=True)
         if cluster.quiet_copies:
             with_volumes = {key.partition("/")[0] for key in cluster.volumes}
             cluster.quiet_copies = {name: copy for name, copy in cluster.quiet_copies.items() if name in with_volumes}
