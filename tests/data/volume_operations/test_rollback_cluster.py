@@ -108,8 +108,10 @@ def test_a_release_that_never_served_is_rolled_back_with_its_data(tmp_path):
         shop.deploy(FAILING, "--version", "v2", status=1)
         assert shop.amounts() == dict.fromkeys(before, 0)
         assert "v2 was rolled back without its data" in shop.manor("rollback", "--with-data", "--yes", status=1)
+        assert "v2 was rolled back" in shop.manor("status", status=1)
         shop.manor("rollback", "v1", "--with-data", "--yes")
         assert shop.amounts() == before
+        assert "v2 was rolled back" not in shop.manor("status", status=None)
 
         before[shop.order()] = 7
         assert "`manor rollback -p shop v1 --with-data`" in shop.deploy(CRASHING, "--version", "v3", status=1)

@@ -81,6 +81,16 @@ def test_the_release_changes_in_the_pause_of_the_swap_without_a_migration(play, 
     assert kept.stopped_at < kept.generation == began_at == schedule.pins[KEY].origin
 
 
+def test_a_failed_release_is_no_problem_once_its_data_is_rolled_back_too(play, workers):
+    answer_to(play, role="site", action="rollback")
+    settle(play)
+    play.schedule["state"]["site"]["failed"]["v2"] |= {"manual": False}
+    assert not role(settle(play))["failed_versions"]["v2"].get("manual")
+    workers.start("v1", replaces="v1")
+    workers.play_until(Phase.DONE)
+    assert role(settle(play))["failed_versions"]["v2"]["manual"]
+
+
 def test_the_way_back_to_the_newer_release_runs_no_migration(play, workers):
     answer_to(play, role="site", action="rollback")
     settle(play)

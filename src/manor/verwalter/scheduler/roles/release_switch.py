@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from manor.model.role_state import Failure
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.volumes.operation import Operation, Phase, ReleaseSwitch
@@ -88,6 +90,8 @@ def switch_if_committed(role: RoleRound) -> None:
     if operation is None or operation.switch is None or operation.phase != Phase.SWAPPING:
         return
     state, version = role.state, operation.switch.version
+    # The operator has dealt with the failed releases, so they are no longer reported as having left their data behind.
+    state.failed = {name: replace(failure, manual=True) for name, failure in state.failed.items()}
     if _runs_only(role, version) or version not in role.releases.usable:
         return
     if role.incoming_version not in (None, version, state.version):
