@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.data.backup.choice.facts import RestoreRequest
+from manor.data.backup.choice.facts import RestorePlan, RestoreRequest
 from manor.data.backup.continuous.file_changes import ListedFile
 from manor.data.backup.history import UnclearChoice, format_moment
 from manor.data.backup.protocol import Response
@@ -21,6 +21,7 @@ from manor.data.volume_operations.rollback import (
     find_withdrawn_successor,
     require_matching_data,
     with_last_uploads,
+    without_added_volumes,
 )
 from manor.data.volume_operations.submission import describe_way_back
 from manor.data.volume_operations.undo import find_kept, with_earlier_quietness
@@ -149,6 +150,23 @@ def test_the_question_names_the_writes_from_before_the_update_that_are_given_up_
     moment = 10 * HOUR - 1
     loss = describe_loss(plan(cluster, at=moment), cluster, moment, "v2")
     assert loss.endswith(f"ago, are given up{more}; the nodes keep them for an undo")
+
+
+@pytest.mark.parametrize(
+    ("created_hour", "volumes", "excluded", "is_emptied"),
+    [
+        (11, ("data",), [], True),
+        (9, ("data",), [], False),
+        (11, ("data",), [MEDIA], False),
+        (11, ("data", "media"), [], False),
+        (11, None, [], False),
+    ],
+)
+def test_only_a_volume_that_a_later_release_has_added_is_emptied(created_hour, volumes, excluded, is_emptied):
+    cluster = facts([], {DATA: pin(), MEDIA: replace(pin(), created_ts=created_hour * HOUR)}, excluded=excluded)
+    request = RestoreRequest(name="shop", at=10 * HOUR, volumes=volumes)
+    steps = without_added_volumes(RestorePlan(), cluster, request).steps
+    assert [(step.volume, step.snapshot) for step in steps] == [(MEDIA, None)] * is_emptied
 
 
 def test_an_increment_from_before_a_release_counts_only_if_there_was_time_for_another():

@@ -6,7 +6,18 @@ import re
 import pytest
 
 from tests.restores.other_engines import MariaDbAndSqliteShop
-from tests.restores.shop import API, CRASHING, FAILING, LOCAL_REPOSITORY, PHASES, WEB, open_shop, orders_of, printed
+from tests.restores.shop import (
+    API,
+    COMPOSE,
+    CRASHING,
+    FAILING,
+    LOCAL_REPOSITORY,
+    PHASES,
+    WEB,
+    open_shop,
+    orders_of,
+    printed,
+)
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(2400)]
@@ -118,6 +129,21 @@ def test_a_release_that_never_served_is_rolled_back_with_its_data(tmp_path):
         shop.manor("rollback", "--with-data", "--yes")
         assert shop.amounts() == before
         assert [shop.request(port)[-2:] for port in (WEB, API)] == [("1", "1")] * 2
+
+
+def test_a_volume_that_the_release_has_added_is_empty_for_its_fix(tmp_path):
+    with open_shop(tmp_path, 1) as shop:
+        with_media = COMPOSE.replace("uploads:/uploads", "uploads:/uploads, media:/media")
+        (tmp_path / "shop/compose.yaml").write_text(with_media.replace("{ uploads: ,", "{ media: , uploads: ,"))
+        shop.deploy(2, "--version", "v2")
+        shop.manor("exec", "web", "sh", "-c", "echo moved > /media/file")
+        rolled_back = shop.manor("rollback", "--with-data", "--yes")
+        assert "becomes empty" in rolled_back and rolled_back.count("hazard:") == 1
+
+        shop.deploy(3, "--version", "v3")
+        assert shop.manor("exec", "web", "sh", "-c", "echo new > /media/other; busybox ls /media").split() == ["other"]
+        shop.manor(*printed("to go back", rolled_back), "--yes")
+        assert shop.manor("exec", "web", "busybox", "ls", "/media").split() == ["file"]
 
 
 def test_a_dead_node_leaves_one_state_or_the_other(tmp_path):

@@ -13,6 +13,8 @@ from manor.model.volumes.space import Space
 def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -> str:
     """Return one paragraph of the plan, as the command prints it."""
     snapshot = step.snapshot
+    if snapshot is None and step.replaces == "live":
+        return f"{step.volume} on {step.node}\n  becomes empty: it was added after that moment"
     if snapshot is None:
         cause = "is excluded from backups" if step.volume in facts.excluded else "has no backup"
         return f"{step.volume} on {step.node}\n  starts empty: it is lost, and {cause}"

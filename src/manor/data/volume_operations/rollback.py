@@ -10,7 +10,7 @@ from msgspec import structs
 
 from manor.config.errors import ManorError
 from manor.config.findings import Finding, Severity
-from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, is_selected
+from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.data.backup.choice.project import describe_shortfalls
 from manor.data.backup.continuous.file_changes import FILE_CLOCK_LAG_MS
 from manor.data.backup.history import UnclearChoice, format_moment, format_time
@@ -99,6 +99,7 @@ class DataRollback:
             raise ManorError(f"nothing was rolled back, because `{command}` would fail: {error}") from error
         facts = replace(checked.facts, periods=self._periods)
         require_matching_data(checked.plan, facts, self._restore.request, self._version)
+        checked = replace(checked, plan=without_added_volumes(checked.plan, facts, self._restore.request))
         checked.require_space()
         for paragraph in checked.describe():
             self._session.display.say(paragraph)
@@ -126,7 +127,7 @@ class DataRollback:
     def _report(self) -> None:
         name, pins = self._change.state.name, self._pins()
         kept = find_done_rollback(pins, self._version, self._moment)
-        if kept is not None and all(pins[key].continuous for key in kept.volumes if key in pins):
+        if kept is not None and any(pins[key].continuous for key in kept.volumes if key in pins):
             command = f"manor backup restore {self._project} -p {self._project}-discarded"
             self._session.note(f"to open it in another project: {command} --at {format_moment(kept.generation - 1)}")
         self._session.display.say(f"{name}: {self._version} runs on its data from before {self._successor}")
@@ -180,6 +181,17 @@ def describe_loss(plan: RestorePlan, facts: ClusterFacts, moment: int, successor
         f" {span_ms(max(0, facts.now - moment))} ago, are given up"
         f"{', and so are any to ' if earlier else ''}{' and to '.join(earlier)}; the nodes keep them for an undo"
     )
+
+
+def without_added_volumes(plan: RestorePlan, facts: ClusterFacts, request: RestoreRequest) -> RestorePlan:
+    """Also empty the volumes that a later release has added, or its fix would start on the data that was given up."""
+    steps = [
+        RestoreStep(volume=key, node=pin.host, snapshot=None, replaces="live")
+        for key, pin in sorted(facts.pins.items())
+        if is_selected(key, request.name) and not request.covers(key) and key not in facts.excluded
+        if pin.exists and pin.origin > (request.at or 0) and facts.condition(key) == "live"
+    ]
+    return replace(plan, steps=[*plan.steps, *steps])
 
 
 def with_last_uploads(plan: RestorePlan) -> RestorePlan:

@@ -317,6 +317,9 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
     old = state.release.service_mounts
     new = wanted.release.service_mounts
     for hazard in find_hazards(state.sandbox, old, new, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans):
+        # A volume that returns to this release's time has no later data to hide.
+        if hazard.volume in wanted.restored:
+            continue
         if not hazard.is_waived_by(wanted.may_start_empty) and not hazard.is_mistaken(state.without_data, state.stores):
             yield Hazard(hazard.message, hazard.service, hazard.volume)
     yield from _shared_database_hazards(wanted.release)
