@@ -328,8 +328,10 @@ def test_a_swap_that_is_interrupted_after_the_exchange_is_not_undone_by_its_repe
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
         patch.setattr(sealed_copy, "write_label", lambda *_: 1 / 0)
         copy.swap(inode, label)
-    assert os.listdir(copy.swap(inode, label)) == ["old"]
-    assert copy.swap(inode, label) is None and os.listdir(volume.path) == ["new"]
+    kept = copy.swap(inode, label)
+    assert os.listdir(kept) == ["old"]
+    # The node may lose power before the leader has learned that place, which an undo needs.
+    assert copy.swap(inode, label) == kept and os.listdir(volume.path) == ["new"]
 
 
 def test_the_channel_is_encrypted_survives_lost_responses_and_reports_a_failed_sender(tmp_path):

@@ -15,6 +15,7 @@ from manor.host.kernel.file_systems import exchange
 from manor.host.kernel.files import exists, locked_directory, remove_tree, sync_directory, write_whole
 from manor.host.volumes.disk.volume import Volume
 from manor.host.volumes.presence import Label, write_label
+from manor.host.volumes.replaced import replaced_contents
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,9 +92,14 @@ class SealedCopy:
             self._keep_previous()
 
     def _keep_previous(self) -> Path | None:
-        if not exists(self._path):
-            return None
-        return self.volume.set_aside(self._path)
+        """Set the previous content aside, and return its place, also if an earlier attempt has done that."""
+        record = self._staging / "last-replaced"
+        if exists(self._path):
+            write_whole(record, f"{self.operation} {_inode(self._path)}".encode(), durable=True)
+            return self.volume.set_aside(self._path)
+        recorded = record.read_text() if exists(record) else ""
+        kept = replaced_contents(self.volume.path)
+        return next((path for path in kept if recorded == f"{self.operation} {_inode(path)}"), None)
 
 
 def _inode(path: Path) -> int | None:
