@@ -182,10 +182,10 @@ def test_which_services_stay_stopped(tmp_path, options, web, listens, stays_stop
     assert find_stopped(role, quiet) == ["other"] * stays_stopped
 
 
-@pytest.mark.parametrize(("port", "stopped"), [("80/tcp", ["other"]), ("6379/tcp", [])])
+@pytest.mark.parametrize(("port", "stopped"), [("80/tcp", ["other"]), ("8000/tcp", ["other"]), ("6379/tcp", [])])
 def test_the_port_in_the_image_of_a_web_service_makes_no_other_one_a_server(tmp_path, port, stopped):
     release = release_of(tmp_path, "services: {web: {image: app, ports: ['80:80']}, other: {image: app}}")
-    ports = {"web": ["80/tcp"], "other": [port]}
+    ports = {"web": ["80/tcp", "8000/tcp"], "other": [port]}
     release = release.map_services(lambda name, record: msgspec.structs.replace(record, exposed_ports=ports[name]))
     assert find_stopped(forecast_role("shop", release, {}, {}, {}), QuietCopy(source="production")) == stopped
 

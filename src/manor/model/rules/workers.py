@@ -65,8 +65,13 @@ def has_only_borrowed_ports(role: RoleRound, daemon: str) -> bool:
         return False
     published = (name for name in role.declaration.daemons if is_declared_server(role, name))
     # Each service has an image of its own name, so only its base and its ports tell that two are the same.
-    images = [(record.image_digests, record.exposed_ports) for name in published for record in _records(role, name)]
-    return any((record.image_digests, record.exposed_ports) in images for record in records)
+    # The published service also exposes the ports that it names itself.
+    return any(
+        record.image_digests == other.image_digests and set(record.exposed_ports) <= set(other.exposed_ports)
+        for name in published
+        for other in _records(role, name)
+        for record in records
+    )
 
 
 def _has_dependents(role: RoleRound, daemon: str) -> bool:
