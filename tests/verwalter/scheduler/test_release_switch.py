@@ -113,6 +113,21 @@ def test_a_failure_before_the_decision_keeps_the_release(play, workers, phase):
     assert (images(play), pin(play)["ts"]) == ({"web.2", "db.1"}, generation)
 
 
+def test_the_services_return_soon_if_a_reboot_has_ended_the_worker_in_the_pause(play, workers):
+    workers.limit = Milestone.PREPARED
+    workers.start()
+    workers.play_until(Phase.SEALING)
+
+    def forget_worker(document):
+        for node in document["nodes"].values():
+            node["report"]["volume_operations"] = {}
+
+    edit_input(play, forget_worker)
+    rebooted_at = play.now
+    workers.play_until(Phase.FAILED)
+    assert "has restarted" in workers.operation.error and 20_000 < play.now - rebooted_at < 60_000
+
+
 def test_a_node_that_does_not_swap_keeps_the_newer_code_from_returning(play, workers):
     workers.limit = Milestone.SEALED
     workers.start()

@@ -22,6 +22,8 @@ from manor.model.volumes.transitions import Event, advance, begin_generation, cr
 
 LEASE_MS: Final = 90_000
 SILENCE_MAX_MS: Final = 90_000
+# Once the services are stopped, waiting for a worker that a reboot has ended would prolong their outage.
+SILENCE_IN_PAUSE_MAX_MS: Final = 20_000
 STOP_WITHIN_MS: Final = 300_000
 SWAP_WITHIN_MS: Final = 120_000  # then the other volumes' services no longer wait
 REMEMBERED_MS: Final = 86_400_000
@@ -139,12 +141,13 @@ class Coordinator:
     # Before the decision.
 
     def _failed_node(self, id: str, operation: Operation) -> str | None:
+        silence_max_ms = SILENCE_MAX_MS if operation.phase == Phase.PREPARING else SILENCE_IN_PAUSE_MAX_MS
         for node in operation.nodes:
             if node not in self.progress:
                 return f"{node} is dead"
             if error := self._progress_of(node, id).error:
                 return f"{node}: {error}"
-            if id not in self.progress[node] and self.now - (operation.silent_ts or self.now) > SILENCE_MAX_MS:
+            if id not in self.progress[node] and self.now - (operation.silent_ts or self.now) > silence_max_ms:
                 return f"{node} has stopped working on it, or has restarted"
         return None
 
