@@ -242,10 +242,11 @@ def test_an_upload_just_before_the_moment_comes_back_with_its_row():
 
 
 @pytest.mark.parametrize("cause", [{"source": "b"}, {"lost": True}])
-def test_stale_copies_that_were_set_aside_are_no_way_back(cause):
-    steps = [Step(volume=key, target="a", generation=1, **cause) for key in (DATA, MEDIA)]
-    lines = describe_way_back("1", Operation(reason="", steps=steps, kept=dict.fromkeys((DATA, MEDIA), "/kept")))
-    assert len(lines) == 2 and "to go back" not in "".join(lines)
+@pytest.mark.parametrize("keys", [[DATA], [DATA, MEDIA]])
+def test_stale_copies_that_were_set_aside_are_no_way_back(cause, keys):
+    steps = [Step(volume=key, target="a", generation=1, **cause) for key in keys]
+    lines = describe_way_back("1", Operation(reason="", steps=steps, kept=dict.fromkeys(keys, "/kept")))
+    assert lines == [f"{key}: the stale copy that this node had is kept in a:/kept" for key in keys]
 
 
 @pytest.mark.parametrize(

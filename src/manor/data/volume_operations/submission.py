@@ -62,10 +62,15 @@ def describe_way_back(id: str, operation: Operation) -> list[str]:
         for step in operation.steps
         if step.volume in operation.kept
     }
+    stale = {step.volume for step in operation.steps if step.source or step.lost}
     # A load would change neither the release nor whether the project is quiet.
-    if len(operation.steps) == 1 and operation.switch is None and not (operation.copy_of or operation.ends_copy):
+    needs_undo = operation.switch is not None or operation.copy_of or operation.ends_copy
+    if len(operation.steps) == 1 and not (stale or needs_undo):
         return [f"the previous content is kept; to go back: manor volumes load {key} {kept[key]}" for key in kept]
-    lines = [f"{key}: the previous content is kept in {place}" for key, place in kept.items()]
+    lines = [
+        f"{key}: {'the stale copy that this node had' if key in stale else 'the previous content'} is kept in {place}"
+        for key, place in kept.items()
+    ]
     if kept and all(step.keeps_live_copy and step.volume in kept for step in operation.steps if step.generation):
         lines.append(describe_undo(operation.project, id))
     return lines
