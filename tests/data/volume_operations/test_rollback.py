@@ -3,31 +3,37 @@
 from datetime import UTC, datetime
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.data.backup.choice.facts import RestoreRequest
+from manor.data.backup.choice.facts import RestorePlan, RestoreRequest
 from manor.data.backup.continuous.file_changes import ListedFile
-from manor.data.backup.history import UnclearChoice
+from manor.data.backup.history import UnclearChoice, format_moment
 from manor.data.backup.protocol import Response
 from manor.data.backup.restore_plan import plan_restore
 from manor.data.volume_operations.later_changes import plan_without_later_changes
 from manor.data.volume_operations.release_times import last_departure
 from manor.data.volume_operations.rollback import (
+    describe_loss,
     find_done_rollback,
     find_withdrawn_successor,
     require_matching_data,
     with_last_uploads,
+    without_added_volumes,
 )
 from manor.data.volume_operations.submission import describe_way_back
-from manor.data.volume_operations.undo import find_kept
+from manor.data.volume_operations.undo import find_kept, with_earlier_quietness
 from manor.model.responses import RoleInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.events import Period
 from manor.model.volumes.operation import Operation, ReleaseSwitch, Step
 from manor.model.volumes.pin import Fill, KeptContent
 from tests.data.backup.continuous.test_plan import MEDIA, increment, joined, streamed
 from tests.data.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
+
+NINE = format_moment(9 * HOUR)
 
 
 def periods(**hours):
@@ -98,7 +104,7 @@ def check(snapshots=(), *, volumes=("data", "media"), since=4, **more):
     """v1 runs from `since` until the update to v2 begins at hour 10."""
     history = periods(v0=[(1, since)], v1=[(since, 11)], v2=[(10, None)])
     cluster = facts(list(snapshots), {DATA: pin(), MEDIA: pin()}, periods=history, **more)
-    request = RestoreRequest(name="shop", at=10 * HOUR - 1, volumes=volumes)
+    request = RestoreRequest(name="shop", at=10 * HOUR - 1, allow_earlier=True, volumes=volumes)
     result = plan_restore(request, cluster)
     require_matching_data(result, cluster, request, "v1")
     return [step.volume for step in result.steps], result.hazards
@@ -131,9 +137,41 @@ def test_a_rollback_refuses_data_that_would_not_match(backups, cause):
         check(**backups)
 
 
+@pytest.mark.parametrize(
+    ("backups", "more"),
+    [
+        ({"continuous": joined(streamed("s", 5, 20), increments=[increment(2), increment(12)])}, ""),
+        ({"continuous": joined(streamed("s", 5, 20), increments=[increment(2)]), "current": [MEDIA]}, ""),
+        ({"snapshots": a_set(9)}, f", and so are any to {DATA} since {NINE} and to {MEDIA} since {NINE}"),
+    ],
+)
+def test_the_question_names_the_writes_from_before_the_update_that_are_given_up_too(backups, more):
+    cluster = facts(**{"snapshots": [], **backups}, pins={DATA: pin(), MEDIA: pin()})
+    moment = 10 * HOUR - 1
+    loss = describe_loss(plan(cluster, at=moment), cluster, moment, "v2")
+    assert loss.endswith(f"ago, are given up{more}; the nodes keep them for an undo")
+
+
+@pytest.mark.parametrize(
+    ("created_hour", "volumes", "excluded", "is_emptied"),
+    [
+        (11, ("data",), [], True),
+        (9, ("data",), [], False),
+        (11, ("data",), [MEDIA], False),
+        (11, ("data", "media"), [], False),
+        (11, None, [], False),
+    ],
+)
+def test_only_a_volume_that_a_later_release_has_added_is_emptied(created_hour, volumes, excluded, is_emptied):
+    cluster = facts([], {DATA: pin(), MEDIA: replace(pin(), created_ts=created_hour * HOUR)}, excluded=excluded)
+    request = RestoreRequest(name="shop", at=10 * HOUR, volumes=volumes)
+    steps = without_added_volumes(RestorePlan(), cluster, request).steps
+    assert [(step.volume, step.snapshot) for step in steps] == [(MEDIA, None)] * is_emptied
+
+
 def test_an_increment_from_before_a_release_counts_only_if_there_was_time_for_another():
     sqlite = joined(increments=[taken(hour, is_continuous=True, sequence=hour) for hour in (3, 12)])
-    assert check(continuous=sqlite, volumes=("data",))[0] == [DATA]
+    assert check(continuous=sqlite, volumes=("data",)) == ([DATA], [])
     with pytest.raises(ManorError, match="when v1 was not the running release"):
         check(continuous=sqlite, volumes=("data",), since=9.99)
 
@@ -204,7 +242,37 @@ def test_an_upload_just_before_the_moment_comes_back_with_its_row():
 
 
 @pytest.mark.parametrize("cause", [{"source": "b"}, {"lost": True}])
-def test_stale_copies_that_were_set_aside_are_no_way_back(cause):
-    steps = [Step(volume=key, target="a", generation=1, **cause) for key in (DATA, MEDIA)]
-    lines = describe_way_back("1", Operation(reason="", steps=steps, kept=dict.fromkeys((DATA, MEDIA), "/kept")))
-    assert len(lines) == 2 and "to go back" not in "".join(lines)
+@pytest.mark.parametrize("keys", [[DATA], [DATA, MEDIA]])
+def test_stale_copies_that_were_set_aside_are_no_way_back(cause, keys):
+    steps = [Step(volume=key, target="a", generation=1, **cause) for key in keys]
+    lines = describe_way_back("1", Operation(reason="", steps=steps, kept=dict.fromkeys(keys, "/kept")))
+    assert lines == [f"{key}: the stale copy that this node had is kept in a:/kept" for key in keys]
+
+
+@pytest.mark.parametrize(
+    ("quiet_since", "was_copy_of", "media_filled_at", "copy_of", "ends_copy", "verb"),
+    [
+        pytest.param(None, "", 1, "", False, None, id="never a copy"),
+        pytest.param(20, "", 1, "", True, None, id="this restore has made the copy"),
+        pytest.param(20, "", 20, "", False, "stays", id="it has created another volume"),
+        pytest.param(30, "", 1, "", False, "stays", id="another copy has followed"),
+        pytest.param(20, "live", 1, "", False, "stays", id="it has renewed a copy"),
+        pytest.param(None, "live", 1, "live", False, "becomes", id="copied data comes back"),
+    ],
+)
+def test_an_undo_leaves_a_project_as_quiet_as_it_was(
+    quiet_since, was_copy_of, media_filled_at, copy_of, ends_copy, verb
+):
+    content = KeptContent(
+        operation="1", directory="", volumes=(DATA,), stopped_at=19, generation=20, copy_of=was_copy_of
+    )
+    cluster = {"volumes": msgspec.to_builtins({MEDIA: replace(pin(), fill=Fill(generation=media_filled_at))})}
+    document = {"state": {"_cluster": cluster}}
+    if quiet_since is not None:
+        cluster["quiet_copies"] = {"shop": {"source": "live", "generation": quiet_since}}
+        document["quiet"] = {"shop": "live"}
+    undo = Operation(reason="", steps=[Step(volume=DATA, target="a", generation=20)], kept={DATA: "/kept"})
+    operation, warnings = with_earlier_quietness(undo, content, Schedule(document))
+    assert (operation.copy_of, operation.ends_copy) == (copy_of, ends_copy)
+    assert [warning.split()[1] for warning in warnings] == [verb] * (verb is not None)
+    assert ("--undo" in describe_way_back("2", operation)[-1]) == bool(copy_of or ends_copy)

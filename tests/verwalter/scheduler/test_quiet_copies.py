@@ -63,10 +63,10 @@ class Copy(WatchedProject):
         if not self.has_releases:
             document["runtime"] = {}
 
-    def restore(self, source="production", id=OPERATION):
+    def restore(self, source="production", id=OPERATION, **fields):
         pin = self.schedule.pins["shop/data"]
         step = {"volume": "shop/data", "target": pin.host, "generation": pin.generation}
-        operation = {"reason": "a restore", "steps": [step], "copy_of": source}
+        operation = {"reason": "a restore", "steps": [step], "copy_of": source, **fields}
         assert answer_to(self.play, role="_cluster", action="start_volume_operation", id=id, operation=operation)["ok"]
         self.run(30)
 
@@ -107,6 +107,17 @@ def test_workers_and_jobs_stay_stopped_until_outbound_traffic_is_allowed(shop):
 
     shop.restore(id="1" * 16)
     assert (shop.active(), shop.isolated()) == ({"web", "db"}, ["shop"])
+
+
+@pytest.mark.parametrize("error", ["", "the disk is full"])
+def test_only_a_completed_undo_ends_the_quiet(shop, error):
+    shop.restore()
+    shop.error = error
+    shop.restore(source="", id="1" * 16, ends_copy=True)
+    assert (shop.active(), shop.isolated()) == (({"web", "db"}, ["shop"]) if error else (ALL, []))
+    shop.error = ""
+    shop.restore(id="2" * 16)
+    assert shop.isolated() == ["shop"]
 
 
 def test_a_leader_without_the_releases_starts_no_worker(shop):
@@ -171,10 +182,10 @@ def test_which_services_stay_stopped(tmp_path, options, web, listens, stays_stop
     assert find_stopped(role, quiet) == ["other"] * stays_stopped
 
 
-@pytest.mark.parametrize(("port", "stopped"), [("80/tcp", ["other"]), ("6379/tcp", [])])
+@pytest.mark.parametrize(("port", "stopped"), [("80/tcp", ["other"]), ("8000/tcp", ["other"]), ("6379/tcp", [])])
 def test_the_port_in_the_image_of_a_web_service_makes_no_other_one_a_server(tmp_path, port, stopped):
     release = release_of(tmp_path, "services: {web: {image: app, ports: ['80:80']}, other: {image: app}}")
-    ports = {"web": ["80/tcp"], "other": [port]}
+    ports = {"web": ["80/tcp", "8000/tcp"], "other": [port]}
     release = release.map_services(lambda name, record: msgspec.structs.replace(record, exposed_ports=ports[name]))
     assert find_stopped(forecast_role("shop", release, {}, {}, {}), QuietCopy(source="production")) == stopped
 

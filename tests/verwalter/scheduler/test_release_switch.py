@@ -81,6 +81,16 @@ def test_the_release_changes_in_the_pause_of_the_swap_without_a_migration(play, 
     assert kept.stopped_at < kept.generation == began_at == schedule.pins[KEY].origin
 
 
+def test_a_failed_release_is_no_problem_once_its_data_is_rolled_back_too(play, workers):
+    answer_to(play, role="site", action="rollback")
+    settle(play)
+    play.schedule["state"]["site"]["failed"]["v2"] |= {"manual": False}
+    assert not role(settle(play))["failed_versions"]["v2"].get("manual")
+    workers.start("v1", replaces="v1")
+    workers.play_until(Phase.DONE)
+    assert role(settle(play))["failed_versions"]["v2"]["manual"]
+
+
 def test_the_way_back_to_the_newer_release_runs_no_migration(play, workers):
     answer_to(play, role="site", action="rollback")
     settle(play)
@@ -101,6 +111,21 @@ def test_a_failure_before_the_decision_keeps_the_release(play, workers, phase):
     assert all("web.1" not in seen for _, seen in workers.play_until(Phase.FAILED))
     assert role(settle(play))["version"] == "v2"
     assert (images(play), pin(play)["ts"]) == ({"web.2", "db.1"}, generation)
+
+
+def test_the_services_return_soon_if_a_reboot_has_ended_the_worker_in_the_pause(play, workers):
+    workers.limit = Milestone.PREPARED
+    workers.start()
+    workers.play_until(Phase.SEALING)
+
+    def forget_worker(document):
+        for node in document["nodes"].values():
+            node["report"]["volume_operations"] = {}
+
+    edit_input(play, forget_worker)
+    rebooted_at = play.now
+    workers.play_until(Phase.FAILED)
+    assert "has restarted" in workers.operation.error and 20_000 < play.now - rebooted_at < 60_000
 
 
 def test_a_node_that_does_not_swap_keeps_the_newer_code_from_returning(play, workers):

@@ -13,6 +13,8 @@ from manor.model.volumes.space import Space
 def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -> str:
     """Return one paragraph of the plan, as the command prints it."""
     snapshot = step.snapshot
+    if snapshot is None and step.replaces == "live":
+        return f"{step.volume} on {step.node}\n  becomes empty: it was added after that moment"
     if snapshot is None:
         cause = "is excluded from backups" if step.volume in facts.excluded else "has no backup"
         return f"{step.volume} on {step.node}\n  starts empty: it is lost, and {cause}"
@@ -28,7 +30,9 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     source = f"{short_id(snapshot)} of {snapshot.volume}, {format_time(snapshot.time)} ({place})"
     if is_continuous:
         reach = ", since when it has not changed" if facts.is_unchanged_since(snapshot) else ""
-        if isinstance(snapshot, CompletedFiles):
+        if isinstance(snapshot, CompletedFiles) and snapshot.has_plain_files:
+            reach = f" for SQLite, and {format_moment(snapshot.later_files.moment)} for files not changed again later"
+        elif isinstance(snapshot, CompletedFiles):
             reach = _describe_older("files", snapshot.time, "were deleted, or changed again later")
         elif isinstance(snapshot, ReplayedBase) and snapshot.replay.settings_until is not None:
             reach = _describe_older("settings", snapshot.replay.settings_until, "changed again later")

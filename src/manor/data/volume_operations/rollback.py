@@ -10,7 +10,7 @@ from msgspec import structs
 
 from manor.config.errors import ManorError
 from manor.config.findings import Finding, Severity
-from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, is_selected
+from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.data.backup.choice.project import describe_shortfalls
 from manor.data.backup.continuous.file_changes import FILE_CLOCK_LAG_MS
 from manor.data.backup.history import UnclearChoice, format_moment, format_time
@@ -68,7 +68,7 @@ class DataRollback:
         release = TargetRelease.fetch(session.connection, role, self._version)
         self._restore = Restore(
             nodes=BackupNodes(self._access),
-            request=RestoreRequest(name=self._project, at=self._moment, volumes=release.volumes),
+            request=RestoreRequest(name=self._project, at=self._moment, allow_earlier=True, volumes=release.volumes),
             accepts_hazards=options.yes,
             release=release,
         )
@@ -99,6 +99,7 @@ class DataRollback:
             raise ManorError(f"nothing was rolled back, because `{command}` would fail: {error}") from error
         facts = replace(checked.facts, periods=self._periods)
         require_matching_data(checked.plan, facts, self._restore.request, self._version)
+        checked = replace(checked, plan=without_added_volumes(checked.plan, facts, self._restore.request))
         checked.require_space()
         for paragraph in checked.describe():
             self._session.display.say(paragraph)
@@ -114,10 +115,7 @@ class DataRollback:
         for key in sorted(filter(facts.excluded.__contains__, self._pins().keys() - restored)):
             yield Finding(Severity.WARNING, f"{key} is excluded from backups, so it keeps its present data")
         yield from (Finding(Severity.HAZARD, hazard) for hazard in plan.hazards)
-        loss = (
-            f"all writes since {format_moment(self._moment)}, when the update to {self._successor} began over"
-            f" {span_ms(max(0, facts.now - self._moment))} ago, are given up; the nodes keep them for an undo"
-        )
+        loss = describe_loss(plan, facts, self._moment, self._successor)
         # A dry run fails for what could be settled, and this loss is the purpose of the command.
         yield Finding(Severity.NOTICE if self._options.dry_run else Severity.HAZARD, loss, name)
 
@@ -129,10 +127,10 @@ class DataRollback:
     def _report(self) -> None:
         name, pins = self._change.state.name, self._pins()
         kept = find_done_rollback(pins, self._version, self._moment)
-        if kept is not None and all(pins[key].continuous for key in kept.volumes if key in pins):
+        if kept is not None and any(pins[key].continuous for key in kept.volumes if key in pins):
             command = f"manor backup restore {self._project} -p {self._project}-discarded"
             self._session.note(f"to open it in another project: {command} --at {format_moment(kept.generation - 1)}")
-        self._session.display.say(f"{name}: {self._version} runs on its data of {format_moment(self._moment)}")
+        self._session.display.say(f"{name}: {self._version} runs on its data from before {self._successor}")
         self._session.display.done({"roles": {name: self._version}})
 
     def _pins(self) -> dict[str, VolumePin]:
@@ -174,6 +172,28 @@ def find_done_rollback(pins: Mapping[str, VolumePin], version: str, moment: int)
     return None
 
 
+def describe_loss(plan: RestorePlan, facts: ClusterFacts, moment: int, successor: str) -> str:
+    """Say which writes are given up. A backup that is not exact to the moment also lacks some from before it."""
+    snapshots = (step.snapshot for step in plan.steps if step.snapshot and not facts.is_unchanged_since(step.snapshot))
+    earlier = [f"{one.volume} since {format_moment(one.reaches)}" for one in snapshots if one.reaches < moment]
+    return (
+        f"all writes since {format_moment(moment)}, when the update to {successor} began over"
+        f" {span_ms(max(0, facts.now - moment))} ago, are given up"
+        f"{', and so are any to ' if earlier else ''}{' and to '.join(earlier)}; the nodes keep them for an undo"
+    )
+
+
+def without_added_volumes(plan: RestorePlan, facts: ClusterFacts, request: RestoreRequest) -> RestorePlan:
+    """Also empty the volumes that a later release has added, or its fix would start on the data that was given up."""
+    steps = [
+        RestoreStep(volume=key, node=pin.host, snapshot=None, replaces="live")
+        for key, pin in sorted(facts.pins.items())
+        if is_selected(key, request.name) and not request.covers(key) and key not in facts.excluded
+        if pin.exists and pin.origin > (request.at or 0) and facts.condition(key) == "live"
+    ]
+    return replace(plan, steps=[*plan.steps, *steps])
+
+
 def with_last_uploads(plan: RestorePlan) -> RestorePlan:
     """Add the files that the kernel's coarse clock cannot prove to be from before the moment. A row may name one.
 
@@ -182,7 +202,7 @@ def with_last_uploads(plan: RestorePlan) -> RestorePlan:
     steps = []
     for step in plan.steps:
         if isinstance(snapshot := step.snapshot, CompletedFiles):
-            later_files = structs.replace(snapshot.later_files, moment=snapshot.reaches + FILE_CLOCK_LAG_MS)
+            later_files = structs.replace(snapshot.later_files, moment=snapshot.later_files.moment + FILE_CLOCK_LAG_MS)
             snapshot = structs.replace(snapshot, later_files=later_files)
         steps.append(replace(step, snapshot=snapshot))
     return replace(plan, steps=steps)
