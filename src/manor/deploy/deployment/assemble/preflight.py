@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from manor.config.findings import Finding, Severity
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.client.snapshot import fetch_schedule_or_empty
 from manor.deploy.deployment.options import ChangeOptions
 from manor.deploy.deployment.queries import fetch_base, fetch_role
 from manor.deploy.deployment.release import DeployFailed
@@ -83,7 +83,7 @@ def find_obstacles(
 
     try:
         nodes = connection.get("/v1/placement", dict[str, NodeOffer])
-        overrides = manual_counts(fetch_schedule(connection), role)
+        overrides = manual_counts(fetch_schedule_or_empty(connection), role)
     except Refused as error:
         # A custom scheduler has no such route, and during an election nobody responds.
         if error.status not in (404, 503):
