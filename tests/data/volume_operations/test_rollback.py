@@ -255,7 +255,8 @@ def test_stale_copies_that_were_set_aside_are_no_way_back(cause, keys):
         pytest.param(None, "", 1, "", False, None, id="never a copy"),
         pytest.param(20, "", 1, "", True, None, id="this restore has made the copy"),
         pytest.param(20, "", 20, "", False, "stays", id="it has created another volume"),
-        pytest.param(30, "", 1, "", False, "stays", id="another copy has followed"),
+        pytest.param(30, "", 1, "", True, None, id="another copy of this volume has followed"),
+        pytest.param(30, "", 30, "", False, "stays", id="a copy of another volume has followed"),
         pytest.param(20, "live", 1, "", False, "stays", id="it has renewed a copy"),
         pytest.param(None, "live", 1, "live", False, "becomes", id="copied data comes back"),
     ],
@@ -272,7 +273,8 @@ def test_an_undo_leaves_a_project_as_quiet_as_it_was(
         cluster["quiet_copies"] = {"shop": {"source": "live", "generation": quiet_since}}
         document["quiet"] = {"shop": "live"}
     undo = Operation(reason="", steps=[Step(volume=DATA, target="a", generation=20)], kept={DATA: "/kept"})
+    undo = replace(undo, was_copy_of="" if quiet_since is None else "live")
     operation, warnings = with_earlier_quietness(undo, content, Schedule(document))
     assert (operation.copy_of, operation.ends_copy) == (copy_of, ends_copy)
     assert [warning.split()[1] for warning in warnings] == [verb] * (verb is not None)
-    assert ("--undo" in describe_way_back("2", operation)[-1]) == bool(copy_of or ends_copy)
+    assert ("--undo" in describe_way_back("2", operation)[-1]) == bool(copy_of or quiet_since)

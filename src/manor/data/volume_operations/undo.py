@@ -112,9 +112,9 @@ def with_earlier_quietness(operation: Operation, kept: KeptContent, schedule: Sc
         return replace(operation, copy_of=kept.copy_of), warnings
     copy = schedule.cluster.quiet_copies.get(project)
     others = (pin for key, pin in schedule.all_pins.items() if is_selected(key, project) and key not in kept.volumes)
-    # A later restore, or a volume that this one has created, leaves copied data in the project.
-    is_only_copy = copy is not None and copy.generation == kept.generation
-    if is_only_copy and not kept.copy_of and all(pin.origin < kept.generation for pin in others):
+    was_ordinary = copy is not None and copy.generation >= kept.generation and not kept.copy_of
+    # Another volume that was filled since then may have copied data.
+    if was_ordinary and all(pin.origin < kept.generation for pin in others):
         return replace(operation, ends_copy=True), []
     return operation, [describe_quiet(project, source, verb="stays")]
 
