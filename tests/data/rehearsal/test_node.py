@@ -86,7 +86,7 @@ def test_a_deployer_tries_a_migration_on_an_isolated_copy_while_orders_go_on(sho
     assert re.search(r"- db: `shop_order`: NULLs filled in \S+ of \S+ rows\n", output)
     assert "- the new release: db, web became healthy" in output
     assert "on the migrated data: db, web became healthy" in output
-    assert "- not compared: ordinary files in `uploads`" in output
+    assert "- not compared: the contents of `uploads`" in output
     assert "- not started: cleanup, worker" in output
     assert shop.sql("select count(*) from shop_order where note = ''") == "0"
     assert "from-the-copy" not in shop.manor("exec", "-T", "web", "busybox", "ls", "/uploads")

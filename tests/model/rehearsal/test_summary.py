@@ -32,7 +32,7 @@ def locked(*locks):
     [
         ({"uncopied": {"files": "it is on b"}} | locked(), "! `files` was empty in the copy: it is on b", None),
         ({"uncopied": {"files": "it is on b"}}, "! `files` was empty in the copy: it is on b", Severity.HAZARD),
-        ({"file_volumes": ("uploads",)}, "not compared: ordinary files in `uploads`", None),
+        ({"file_volumes": ("uploads",)}, "not compared: the contents of `uploads`", None),
         ({}, "! no database was found in the copied volumes, so no rows were compared", None),
         ({"migrations": [MigrationResult("migrate", 12.34)]}, "migrate passed in 12.3 s", None),
         ({"migrations": [MigrationResult("migrate", 0.5, FAILURE)]}, "! migrate failed after 0.50 s", Severity.ERROR),

@@ -50,7 +50,7 @@ def describe_report(report: Report, node: str, running_version: str, left_out: S
     if rest := described[DATABASES_MAX:]:
         lines.append(RehearsalLine(f"and {_count(len(rest), 'more database')}", not _has_no_warning(rest[0])))
     if report.file_volumes:
-        lines.append(RehearsalLine(f"not compared: ordinary files in {_quoted(report.file_volumes)}"))
+        lines.append(RehearsalLine(f"not compared: the contents of {_quoted(report.file_volumes)}"))
     lines += _describe_services("the new release", report.new)
     lines += _describe_services(f"{running_version} on the migrated data", report.running)
     if left_out:
