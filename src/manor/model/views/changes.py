@@ -61,7 +61,7 @@ def describe_return(current: object, earlier: object) -> list[str]:
 
 def _addresses(release: object) -> set[str]:
     """Return the domains and published ports of a release."""
-    addresses = set()
+    addresses: set[str] = set()
     for daemon in _section(release, "role", "daemons").values():
         domains, routes, ports = (_list(found_at(daemon, key)) for key in ("domains", "routes", "publish"))
         addresses.update(str(found_at(route, "domain")) for route in routes)

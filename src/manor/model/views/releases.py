@@ -78,7 +78,7 @@ def list_releases(
     )
     _add_changes(releases, events, metadata)
     for release in releases:
-        if release.kept and role.version in metadata and release.version in metadata:
+        if release.kept and role.version and role.version in metadata and release.version in metadata:
             release.rollback_effects = describe_return(metadata[role.version], metadata[release.version])
     return releases[::-1]
 

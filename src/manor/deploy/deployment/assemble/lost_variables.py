@@ -92,7 +92,7 @@ def guess_lost_variables(project: Project, running: Collection[str], encryptor: 
     usage = project.usage
     unset = [] if usage.files else [reference for reference in usage.references if not reference.has_value]
     changed = _changed_entries(project, running, encryptor)
-    lacking = {reference.name for reference in unset if changed.get(reference.at)}
+    lacking = {reference.name for reference in unset if reference.at and changed.get(reference.at)}
     if len(encryptor.used) < len(running):
         passed_through = {name for name, value in _environment(project) if value is None}
         lacking.update(reference.name for reference in unset if reference.name in passed_through)
@@ -124,7 +124,7 @@ def _lost_references(source: VariableSource, project: Project, changed: Mapping[
     with_value = {(reference.name, reference.sources) for reference in references if reference.has_value}
     for reference in references:
         # A value that stays the same is not lost, wherever it comes from now.
-        if not changed.get(reference.at, True):
+        if reference.at and not changed.get(reference.at, True):
             continue
         has_value = (reference.name, reference.sources) in with_value
         falls_back = not has_value or _is_overridden(source, reference.sources, project)
