@@ -26,7 +26,7 @@ OPTIONS = SimpleNamespace(
 def restore_with(states, monkeypatch):
     nodes = {"a": {"self": True}} | {name: {"state": state} for name, state in states.items()}
     agent = agent_with({"/v1/status": {"partition": {"majority": False}}, "/v1/nodes?brief=1": nodes})
-    monkeypatch.setattr(backup_restore.Restore, "resume", lambda _: SimpleNamespace(steps=[]))
+    monkeypatch.setattr(backup_restore.Restore, "resume", lambda _: SimpleNamespace(steps=[], copy_of=""))
     backup_restore.restore(SimpleNamespace(transfer=SimpleNamespace(agent=agent)), "shop", OPTIONS)
 
 

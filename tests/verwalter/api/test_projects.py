@@ -100,7 +100,8 @@ def test_the_api_agrees_with_the_commands(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
         cluster.write("alpha", "runtime/shop/v1.yaml", json.dumps(release))
         cluster.write("alpha", "scheduler/v1/roles.yaml", f"{SITE}{shop}\n")
-        wait_until(lambda: cluster.ask("alpha", "projects")[1] == {"shop": {"endpoints": [], "replacing": {}}})
+        summary = {"endpoints": [], "replacing": {}, "stopped": []}
+        wait_until(lambda: cluster.ask("alpha", "projects")[1] == {"shop": summary})
         stop = {"role": "shop", "action": "scale", "daemon": "cache", "count": 0}
         wait_until(lambda: cluster.ask("alpha", "action", stop)[0] == 200)
 
