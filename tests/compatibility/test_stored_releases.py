@@ -86,6 +86,8 @@ PROJECTS = {  # -> its files, and the recorded release that runs before
 class Node:
     """The API of one node, whose scheduler takes up each release at once."""
 
+    has_schedule = True
+
     def __init__(self, directory):
         self.releases = Releases(directory)
         self.version = None
@@ -109,9 +111,9 @@ class Node:
             "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"], public_key="age1"),
             "/v1/delivery/base/shop": base,
         }
-        # Until it has a release, this cluster is too new to have a schedule.
-        if self.version:
+        if self.has_schedule:
             responses["/v1/schedule"] = {"data": {}}
+        if self.version:
             running = self.releases.metadata("shop", self.version)
             responses[f"/v1/delivery/base/shop/{self.version}"] = base | {"release": running}
         if route not in responses:
@@ -206,6 +208,8 @@ def deploy_as_v2(name):
 def test_a_project_gives_the_recorded_release(node, name):
     if earlier := PROJECTS[name][1]:
         node.publish("v1", recorded(earlier))
+    else:
+        node.has_schedule = False  # as right after its setup
     deploy_as_v2(name)
     published = LAYER_FIELDS.sub("", node.releases.text("shop", "v2").decode())
     assert published.count(STOPS_ON_ERROR) == (2 if name == "compose" else 0)
