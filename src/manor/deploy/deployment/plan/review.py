@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from manor.config.errors import visible
 from manor.config.findings import Finding, Severity
 from manor.deploy.client.connection import Connection
-from manor.deploy.client.snapshot import fetch_schedule, fetch_schedule_or_empty
+from manor.deploy.client.snapshot import fetch_schedule_or_empty
 from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.options import ChangeOptions
 from manor.deploy.deployment.plan.release_diff import describe_uploads
@@ -97,7 +97,7 @@ def summarize_first_deployments(session: Session, changes: Sequence[Change], pla
             from manor.deploy.deployment.plan.guarantees import summarize_guarantees
 
             # Only the running instances have shown which services listen.
-            scheduled = fetch_schedule(session.connection).state_of(state.name)
+            scheduled = fetch_schedule_or_empty(session.connection).state_of(state.name)
             state = replace(state, listening=scheduled.listening if scheduled else {})
             for line in summarize_guarantees(state, change.built.spec):
                 session.display.say(visible(line))
@@ -119,7 +119,7 @@ def check_overrides(connection: Connection, releases: Sequence[BuiltRelease]) ->
         if (source := fetch_schedule_or_empty(connection).quiet_source(release.name)) is not None:
             yield Finding(Severity.NOTICE, describe_quiet(release.name, source))
         if release.name in roles:
-            schedule = fetch_schedule(connection)
+            schedule = fetch_schedule_or_empty(connection)
             yield from check_manual_counts(
                 schedule, release.name, set(release.spec.daemons), set(release.spec.commands)
             )
