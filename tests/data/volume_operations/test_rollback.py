@@ -25,7 +25,7 @@ from manor.data.volume_operations.rollback import (
     without_added_volumes,
 )
 from manor.data.volume_operations.submission import describe_way_back
-from manor.data.volume_operations.undo import find_done_undo, find_kept, with_earlier_quietness
+from manor.data.volume_operations.undo import describe_later_release, find_done_undo, find_kept, with_earlier_quietness
 from manor.model.responses import RoleInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.events import Period
@@ -84,6 +84,13 @@ def test_an_undo_is_done_until_a_volume_gets_other_content():
 
     assert (done("a", rollback), done("a", rollback, undo), done("b", rollback, undo)) == (None, undo, None)
     assert done("a", rollback, undo, replace(kept(14, "c"), request="undo b")) is None
+
+
+@pytest.mark.parametrize(("running", "is_hazard"), [("v2", False), ("v3", False), ("v1", True), ("v4", True)])
+def test_an_undo_asks_only_about_a_release_that_its_rollback_did_not_give(running, is_hazard):
+    # Two rollbacks led from v3 to v1, and the second was undone.
+    history = periods(v3=[(1, 10)], v2=[(10, 12), (14, None)], v1=[(12, 14)])
+    assert bool(describe_later_release(kept(10, release="v3"), running, history)) == is_hazard
 
 
 def test_the_loss_includes_earlier_writes_that_an_undo_has_brought_back():

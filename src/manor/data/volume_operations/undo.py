@@ -13,10 +13,12 @@ from manor.data.backup.history import format_time
 from manor.data.transfer.order import Content
 from manor.data.volume_operations.access import VolumeAccess
 from manor.data.volume_operations.lookup import fetch_inventory, live_node
+from manor.data.volume_operations.release_times import fetch_periods
 from manor.data.volume_operations.target_release import TargetRelease
 from manor.data.volume_operations.verify import verify_operation
 from manor.model.quiet_copy import describe_quiet
 from manor.model.schedule_parts import Schedule
+from manor.model.views.events import Period, sole_release
 from manor.model.views.migrations import migration_hazards, migration_warnings
 from manor.model.volumes.operation import Operation, Step
 from manor.model.volumes.pin import KeptContent, VolumePin
@@ -103,10 +105,7 @@ def plan_undo(access: VolumeAccess, project: str, id: str) -> UndoPlan:
         hazards = migration_hazards(schedule, releases)
         return UndoPlan(operation=operation, kept=kept, warnings=warnings, hazards=hazards)
     release = TargetRelease.fetch(access.connection, first.role, first.release)
-    hazards = []
-    running = release.switch.replaces
-    if running != first.release and not _is_last_change(schedule, first):
-        hazards.append(f"{running} has come into force since that rollback, and {first.release} would replace it too")
+    hazards = describe_later_release(first, release.switch.replaces, fetch_periods(access.agent, first.role))
     operation = release.attach_to(operation, "a return")
     return UndoPlan(operation=operation, kept=kept, release=release, warnings=warnings, hazards=hazards)
 
@@ -127,10 +126,12 @@ def with_earlier_quietness(operation: Operation, kept: KeptContent, schedule: Sc
     return operation, [describe_quiet(project, source, verb="stays")]
 
 
-def _is_last_change(schedule: Schedule, kept: KeptContent) -> bool:
-    """Return whether the role still has the release that the operation gave it."""
-    state = schedule.partial_state_of(kept.role)
-    return state.update is None and state.version_ts <= kept.generation
+def describe_later_release(kept: KeptContent, running: str, periods: Mapping[str, Sequence[Period]]) -> list[str]:
+    """Return a hazard unless the running release is the one from just before or after the rollback."""
+    given = sole_release(periods, kept.generation)
+    if running in (kept.release, given and given[0]):
+        return []
+    return [f"{running} has come into force since that rollback, and {kept.release} would replace it too"]
 
 
 def run_undo(access: VolumeAccess, plan: UndoPlan) -> Operation:

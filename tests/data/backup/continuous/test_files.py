@@ -82,7 +82,8 @@ def test_an_overdue_increment_leaves_a_gap_but_a_quiet_time_does_not(node, monke
 
 
 @pytest.mark.slow
-def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path, is_undone):  # noqa: F811
     pin_volume(node)
     turn_on(node)
     volume = node.target(KEY).path
@@ -96,13 +97,16 @@ def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):
     generation = moment + 2
     time.sleep(0.01)
     Volume(volume).activate("transfer")
-    pin_volume(node, generation, fill={"generation": generation, "earlier_origins": [1, 2]})
+    [directory] = os.listdir(volume.parent / ".replaced")
+    kept = {"operation": "a", "directory": directory, "volumes": [KEY], "stopped_at": moment, "generation": generation}
+    latest = now_ms() if is_undone else generation
+    pin_volume(node, latest, fill={"generation": latest, "earlier_origins": [1, 2]}, kept=[kept])
     for _ in range(2):
         increments.back_up_changes(node, KEY, is_streamable=True)
 
     listed = sorted(list_continuous(node.restic()).increments, key=lambda one: one.sequence)
     [last] = [one for one in listed[1:] if one.generation == 1]
-    assert (last.time, last.gap_since, listed[-1].generation) == (generation - 1, 0, generation)
+    assert (last.time, last.gap_since, listed[-1].generation) == (generation - 1, 0, latest)
     assert (last.earlier_origins, listed[-1].earlier_origins) == ((), (1, 2))
     data = restore.fetch(node, with_later_files(first, listed[1:], moment), tmp_path / "fetched").data
     assert sorted(os.listdir(data)) == ["during the restore", "early"]

@@ -120,7 +120,9 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     has_stayed = all(arrival.generation <= state.last.generation for arrival in pin.arrivals)
     if replaced is None or not has_stayed or pin.id != state.last.volume_id:
         return replace(state, last=None)
-    ended_at = min(pin.began_at - 1, kept[replaced])
+    # A node swaps after the generation has begun, and another swap may have followed.
+    swaps = [content.generation - 1 for content in pin.kept if content.directory == replaced.name]
+    ended_at = min(pin.began_at - 1, kept[replaced], *swaps)
     snapshot = IncrementBackup(**state.last.facts(sequence=state.sequence + 1), gap_since=state.gap_until(ended_at))
     try:
         _store(node, dataclasses.replace(target, path=replaced), snapshot, work, ended_at)
