@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import re
 import socket
 from collections.abc import Collection
@@ -85,8 +84,13 @@ def find_not_open(listeners: set[Listener]) -> set[Listener]:
     }
 
 
+def is_supported(listener: Listener) -> bool:
+    """Return False for an IPv6 address on a node without IPv6."""
+    return listener.address != "::" or find_bind_error(Listener("::", 0)) is None
+
+
 def find_bind_error(listener: Listener) -> str | None:
-    """Return why nginx could not listen there. It is empty for an IPv6 address on a node without IPv6."""
+    """Return why nginx could not listen there."""
     family = socket.AF_INET6 if listener.address == "::" else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM if listener.udp else socket.SOCK_STREAM) as probe:
@@ -95,5 +99,5 @@ def find_bind_error(listener: Listener) -> str | None:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             probe.bind((listener.address, listener.port))
     except OSError as error:
-        return str(error.strerror) if family == socket.AF_INET or error.errno == errno.EADDRINUSE else ""
+        return str(error.strerror)
     return None

@@ -41,6 +41,7 @@ from manor.ingress.listeners import (
     Listener,
     find_bind_error,
     find_not_open,
+    is_supported,
     listeners_in,
     listeners_of,
     public_ports,
@@ -393,7 +394,7 @@ class Nginx:
         for listener, (route, port) in wanted.items():
             if (error := self._bind_error(listener)) is None:
                 available.add(listener)
-            elif error:
+            elif is_supported(listener):
                 self._half_taken.add(listener._replace(address="0.0.0.0"))
                 remedy = "stop the program that uses it, or publish another"
                 if port != listener.port:
@@ -412,7 +413,7 @@ class Nginx:
         front_proxy = plan.front_proxy
         if self._bound and front_proxy != self.front_proxy:
             for listener in (one for port in HTTP_PORTS for one in web_listeners(port, plan.front_proxy)):
-                if error := self._bind_error(listener):
+                if (error := self._bind_error(listener)) and is_supported(listener):
                     text = f"cannot move to {listener}: {error}; stop the program that uses it"
                     problems.append(IngressFault(text, port=f"{listener.port}/tcp", is_port_change=True))
                     front_proxy = self.front_proxy

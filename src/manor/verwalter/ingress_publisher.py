@@ -175,7 +175,9 @@ class IngressPublisher:
             if self._schedule is None:
                 continue
             status = self._with_assets(await self._update(self._schedule))
-            status = msgspec.structs.replace(status, taken_ports=await asyncio.to_thread(find_taken_ports))
+            is_pending = status.routes is None
+            taken_ports = self.status.taken_ports if is_pending else await asyncio.to_thread(find_taken_ports)
+            status = msgspec.structs.replace(status, taken_ports=taken_ports)
             texts = "; ".join(fault.text for fault in status.faults[:5])
             self._errors.set("config", f"ingress: {texts}" if texts else None, "ingress")
             if status != self.status:
