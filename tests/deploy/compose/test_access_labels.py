@@ -130,6 +130,7 @@ def test_a_constraint_hides_a_service(tmp_path):
         (traefik("--providers.file.directory=/rules", volumes=["./absent:/rules"]), "/rules is not mounted"),
         (traefik(volumes=["./absent.yml:/etc/traefik/traefik.yml"]), "not mounted from this computer"),
         (traefik("--configfile=/in/the/image.yml"), "not mounted from this computer"),
+        ({"entrypoint": "/start.sh", "volumes": ["/var/run/docker.sock:/var/run/docker.sock"]}, "move them to"),
         (traefik("--providers.redis.endpoints=redis:6379"), "providers.redis"),
         (traefik("--providers.docker.constraints=!Label(`a`, `b`)"), "may hide a service"),
     ],
@@ -139,6 +140,12 @@ def test_a_configuration_that_is_not_translated_is_refused(tmp_path, proxy, mess
     (tmp_path / "rules/more/admin.yml").write_text("http: {routers: {admin: {service: web@docker}}}")
     with pytest.raises(ConfigError, match=message):
         compile_with(tmp_path, RULE, traefik=proxy)
+
+
+def test_a_router_on_another_port_is_pointed_to_https(tmp_path):
+    proxy = traefik("--entrypoints.safe.address=:443") | {"ports": ["80:80", "443:443"]}
+    with pytest.raises(ConfigError, match="such as `safe`"):
+        compile_with(tmp_path, RULE | {"traefik.http.routers.a.entrypoints": "grpc"}, traefik=proxy)
 
 
 def test_a_file_provider_may_have_certificates(tmp_path):

@@ -90,6 +90,32 @@ def test_a_rule_that_needs_the_clients_address_is_a_hazard_until_the_file_settle
     assert asking.role["daemons"]["proxy"]["publish"] == ["a.test:80:8080", "a.test:443:8443 proxy-protocol"]
 
 
+@pytest.mark.parametrize("rule", ["trusted_proxies static private_ranges", "real_ip_header X-Forwarded-For;"])
+def test_a_proxy_may_trust_forwarded_headers_only_on_port_80(directory, rule):
+    (directory / "site.conf").write_text(rule)
+    mount = "    volumes: ['./site.conf:/config:ro']\n"
+    assert "site.conf:1" in Compiled(directory, proxy(more=mount)).hazards
+    assert Compiled(directory, proxy('["80:80"]', "{}", mount)).hazards == ""
+
+
+@pytest.mark.parametrize(("start", "is_lost"), [("", True), ("real_ip_header X-Forwarded-For;", False)])
+def test_a_proxy_that_passes_on_the_ingress_for_the_client_is_named(directory, start, is_lost):
+    (directory / "site.conf").write_text(f"{start}\nproxy_set_header X-Real-IP $remote_addr;")
+    compiled = Compiled(directory, proxy('["80:80"]', "{}", "    volumes: ['./site.conf:/config:ro']\n"))
+    assert ("`X-Real-IP` in site.conf:2" in compiled.warnings) == is_lost
+
+
+@pytest.mark.parametrize(("ports", "is_advised"), [('["80:80"]', True), ('["443:443"]', False)])
+def test_certbot_may_stay_beside_a_proxy_that_does_its_own_tls(directory, ports, is_advised):
+    compiled = Compiled(directory, proxy(ports, "{}", "  certbot: {image: certbot/certbot}\n"))
+    assert ("certificates itself" in compiled.warnings) == is_advised
+
+
+def test_a_proxy_that_reads_dockers_socket_must_go_as_a_whole(directory):
+    with pytest.raises(ConfigError, match="no Docker socket; remove this service"):
+        Compiled(directory, "services: {proxy: {image: own, volumes: ['/var/run/docker.sock:/tmp/docker.sock']}}")
+
+
 @pytest.mark.parametrize(
     ("name", "text", "works_with"),
     [

@@ -32,6 +32,13 @@ _ADDRESS_RULE: Final = re.compile(
     rf"|(?:remote_ip|client_ip|Require (?:not )?ip|src)(?={_CLIENTS}[^\s=])"
     r")"
 )
+# Over port 443, the ingress cannot replace the headers that these take from a private address.
+_TRUST_RULE: Final = re.compile(
+    r"(?m)^[^#\n]{0,200}?(?<![\w$./-])(trusted_proxies|RemoteIPHeader|real_ip_header(?![ \t]+proxy_protocol))[ \t]"
+)
+_PASSED_ADDRESS: Final = re.compile(
+    r"(?mi)^[^#\n]{0,200}?_set_header[ \t]+(X-Real-IP|X-Forwarded-For)[ \t]+\$+remote_addr\b"
+)
 
 
 def check_address_rules(service: Service) -> None:
@@ -45,12 +52,22 @@ def check_address_rules(service: Service) -> None:
     if does_own_tls(service) and (mismatch := _find_header_mismatch(service, configs, active, is_sent=bool(stated))):
         service.hazard(("x-manor",), *mismatch)
     elif stated is None or (stated and _ignores_header(active)):
-        for path, name, text in configs:
-            if rule := _ADDRESS_RULE.search(text):
-                place = f"{name}:{text.count(chr(10), 0, rule.start()) + 1}"
-                cause = f"`{rule[1]}` in {place} would see the ingress's private address in place of each client's"
-                service.hazard(path, cause, _USE_HEADER if stated else _remedy(service))
-                return
+        remedy = _USE_HEADER if stated else _remedy(service)
+        blind = "would see the ingress's private address in place of each client's"
+        if found := _find_rule(_ADDRESS_RULE, configs):
+            service.hazard(found[0], f"{found[1]} {blind}", remedy)
+        elif "443" in web_ports(service) and (found := _find_rule(_TRUST_RULE, configs)):
+            service.hazard(found[0], f"{found[1]} {blind}, and may then believe a forged header", remedy)
+        elif "real_ip_header" not in active and (found := _find_rule(_PASSED_ADDRESS, configs)):
+            service.warn(found[0], f"{found[1]} would have the ingress's address for every client; {remedy}")
+
+
+def _find_rule(pattern: re.Pattern[str], configs: _Configs) -> tuple[KeyPath, str] | None:
+    """Return the mount of the first match, and its name and place."""
+    for path, name, text in configs:
+        if rule := pattern.search(text):
+            return path, f"`{rule[1]}` in {name}:{text.count(chr(10), 0, rule.start()) + 1}"
+    return None
 
 
 def _find_header_mismatch(service: Service, configs: _Configs, text: str, *, is_sent: bool) -> tuple[str, str] | None:

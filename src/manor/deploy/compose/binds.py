@@ -48,7 +48,7 @@ _LIKELY_FILE: Final = re.compile(r".*\.(?!d$)\w+|.*(file|passwd)")
 # These rules include empty directories.
 _EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")
 _INSTEAD_OF_DOCKER: Final = {
-    "traefik|proxy|caddy": "write `x-manor: { domains: [example.com] }` on the services behind it",
+    "traefik|proxy|caddy|companion": "remove this service, and give those behind it `x-manor: { domains: [NAME] }`",
     "ofelia|cron": "write `x-manor: { schedule: … }`",
     "watchtower|diun": "update with `manor deploy --pull`",
     "portainer|cadvisor|dozzle": "use the web UI (`manor pages`)",
@@ -96,7 +96,8 @@ class Binds:
         service = self._service
         path = Path(mount.source)
         if path.name in ("docker.sock", "podman.sock"):
-            remedy = next(text for name, text in _INSTEAD_OF_DOCKER.items() if re.search(name, service.spec.image))
+            names = f"{service.spec.image} {service.name}"
+            remedy = next(text for pattern, text in _INSTEAD_OF_DOCKER.items() if re.search(pattern, names))
             service.error(key, f"nodes have no Docker socket; {remedy}")
         elif self._sources.is_left_out(service.spec, mount):
             self._explain_left_out(key, mount)

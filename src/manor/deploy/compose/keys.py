@@ -134,7 +134,8 @@ _HAZARDS: Final = {
     "build.network": "remove it to build in the builder's own network, which reaches the internet",
 }
 _REFUSED: Final = {
-    "privileged pid ipc uts cgroup": "a deployment cannot leave its sandbox, so remove it",
+    "privileged ipc uts cgroup": "a deployment cannot leave its sandbox, so remove it",
+    "pid": "a service cannot see or signal other processes, so remove it, and do that work in their own container",
     "devices gpus deploy.resources.reservations.devices": "containers get no devices, so run it outside manor",
     "volumes_from": "mount the same named volume in both services",
     "pre_start": "use `x-manor.before-deploy`, or the entrypoint",

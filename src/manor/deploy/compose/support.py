@@ -102,5 +102,7 @@ def check_usage(service: Service) -> None:
         if PASSWORD_NAME.search(name) and getattr(value, "literal", False) and value[3:]:
             remedy = service.project.advise_setting(name)
             service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and {remedy}")
-    if re.search("certbot|acme-companion", service.spec.image):
-        service.warn(("image",), "manor can obtain certificates itself; write `x-manor: { domains: [example.com] }`")
+    has_own_tls = any(port.published == "443" for one in service.project.spec.services.values() for port in one.ports)
+    if re.search("certbot|acme-companion", service.spec.image) and not has_own_tls:
+        remedy = "remove this service, and give the web service `x-manor: { domains: [NAME] }`"
+        service.warn(("image",), f"manor can obtain certificates itself; {remedy}")

@@ -184,7 +184,7 @@ class Routers:
         router = self.sections["routers"][name]
         options = router.options
         if not self.public_entry_points(router):
-            public = next(iter(self._config.public_ports), None)
+            public = max(self._config.public_ports, key=self._config.public_ports.__getitem__, default=None)
             remedy = f"use one on port 80 or 443, such as `{public}`" if public else "publish it on port 80 or 443"
             raise Untranslatable(f"this router's entry point may be internal; {remedy}")
         if self.has_tls_options(router):

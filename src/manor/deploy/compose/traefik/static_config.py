@@ -83,7 +83,10 @@ def read_static_config(name: str, spec: ServiceSpec) -> StaticConfig:
         cause = str(error).splitlines()[0]
         raise Untranslatable(f"cannot translate Traefik's configuration: {cause}; fix or remove it") from error
     public = {port.target: port.published for port in spec.ports if port.host_ip in (None, "", "0.0.0.0", "::")}
-    ports = {} if any(key.startswith("entrypoints.") for key in options) else {"http": 80}
+    has_entry_points = any(key.startswith("entrypoints.") for key in options)
+    if spec.entrypoint and not has_entry_points:
+        raise Untranslatable("Traefik's `entrypoint` may set options that restrict access; move them to `command`")
+    ports = {} if has_entry_points else {"http": 80}
     for key, value in options.items():
         entry = re.fullmatch(r"entrypoints\.(.+)\.address", key)
         address = re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:([0-9]{1,5})(?:/tcp)?", value)
@@ -130,12 +133,13 @@ def _check_file_provider(path: PurePosixPath, spec: ServiceSpec) -> None:
             if source.exists():
                 files |= {inner / file.relative_to(source): file for file in (source, *source.rglob("*"))}
     if not files:
-        raise Untranslatable(f"the file provider may restrict access, but {path} is not mounted from this computer")
+        raise Untranslatable(f"`providers.file` may restrict access, but {path} is not mounted from this computer")
     for target, file in files.items():
         dynamic = _read(file, target) if target.suffix in _SUFFIXES and file.is_file() else {}
         for key, value in dynamic.items():
             if re.fullmatch(r"(http|tcp|udp)\.routers\..+\.service", key) and value != "api@internal":
-                raise Untranslatable(f"{file.name} has a router, which only labels or `x-manor.routes` can have")
+                cause = f"{file.name} has a router, which only labels or `x-manor.routes` can have"
+                raise Untranslatable(f"in `providers.file`, {cause}")
 
 
 def _read(file: Path, target: PurePosixPath) -> dict[str, str]:
