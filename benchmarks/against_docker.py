@@ -7,7 +7,8 @@ the peer.
 `against_docker:PROJECT` runs one of PARTS. `orders` and `storefront` are examples on stand-in images; the others are
 generated. The releases of `storefront` are built beforehand, and Chromium visits them on one side after the other.
 `headline` has the rows of `small`, `staged` and `orders` that the README quotes, from fewer changes.
-`variants` has the small project with a `RUN` after its `COPY`, with 20,000 files to copy, and of an ordinary user.
+`variants` has the small project with a `RUN` after its `COPY`, and with 20,000 files to copy.
+manor's client is not root in the rows that `headline` takes from `small` and `staged`, unless Docker builds for it.
 
 With latency, ssh has its default settings: Docker's command opens a connection, and manor keeps its own for a minute.
 
@@ -17,8 +18,7 @@ With latency, ssh has its default settings: Docker's command opens a connection,
 - In `storefront`, one new visitor follows another after a second, loads a script with a click, and uploads a photo. Two
   tabs of each release stay open: one streams during the update, and the other waits until after the rollback. A request
   that the browser itself cancels after status 200 does not count as failed.
-- In `staged`, the image ends in a `COPY --from`. manor's builder makes only that stage. The client that builds with
-  buildah is not root.
+- In `staged`, the image ends in a `COPY --from`. manor's builder makes only that stage.
 
 Docker's time depends less on the machine's speed than manor's, so a slower machine gives higher ratios. Without a
 change, most of manor's time goes to Python's imports.
@@ -66,7 +66,6 @@ REQUEST_EVERY_S = 0.02
 ANSWER_WITHIN_S = 300.0
 WATCHED_S = 3.0  # the default `min-age`
 RETIRED_WITHIN_S = 1.0  # the old instances stop after the command has returned
-DAEMONS_MIB_MAX = 181
 CONFIGS_KIB_MAX = 16
 SMALL = Shape("small", megabytes=198, files=6000)
 WITH_RUN = replace(SMALL, name="run", steps="COPY server.py .\nRUN python3 -m compileall -q server.py")
@@ -175,6 +174,17 @@ class Manor:
         yield
         self._prefix, self._builder = [], before
 
+    @contextlib.contextmanager
+    def in_fresh_clone(self, project: Path) -> Iterator[Path]:
+        before = self._builder
+        with tempfile.TemporaryDirectory(dir=project.parent) as directory:
+            clone = Path(shutil.copytree(project, Path(directory, project.name), symlinks=True))
+            subprocess.run(["chown", "-R", f"--reference={project}", directory], check=True)
+            os.sync()
+            self._builder = before | {"XDG_CACHE_HOME": f"{directory}/cache"}
+            yield clone
+        self._builder = before
+
     def delivered_files(self) -> dict[Path, int]:
         """Return the sizes of the distinct files that the node has received."""
         objects = self.cluster.file(self.cluster.names[0], "/var/lib/lithos/containers").glob("*/.objects/**/*")
@@ -216,14 +226,13 @@ def run(size: Size, parts: Collection[str] = ()) -> Iterable[Row]:
             return Docker(stack.enter_context(docker.docker_node()))
 
         if "headline" in parts:
-            with _deployed(sides, home, SMALL) as project:
-                yield from _small_rows(project, runs)
+            yield from _small_rows(sides, home, runs)
             yield from _staged_rows(sides, home, engine, runs)
             with stand_ins(home):
                 yield from _orders_rows(sides, home / "orders", changes=3)
         if "small" in parts:
-            with _deployed(sides, home, SMALL) as project:
-                yield from _small_rows(project, runs)
+            yield from _small_rows(sides, home, runs)
+            with _deployed(sides, home, replace(SMALL, name="as-root")) as project:
                 yield from _latency_rows(project, runs)
                 if is_full:
                     yield _engine_row(project, engine(), "classic", runs, at_most=0.9)
@@ -392,18 +401,35 @@ def _setting_rows(project: Project, runs: int) -> Iterator[Row]:
     )
 
 
-def _small_rows(project: Project, runs: int) -> Iterator[Row]:
+def _small_rows(sides: tuple[Manor, Docker], home: Path, runs: int) -> Iterator[Row]:
+    with sides[0].as_ordinary_user(home / SMALL.name), _deployed(sides, home, SMALL) as project:
+        yield from _one_line_rows(project, runs)
+        yield _no_change_row("no change", project, runs, at_most=1.0)
+        our_mib, peer_mib = map(_daemons_mib, sides)
+        yield Row("memory of the node's daemons (PSS)", our_mib, "MiB", PEER, peer_mib, at_most=1.0)
+        yield _fresh_clone_row(project, runs)
+
+
+def _one_line_rows(project: Project, runs: int) -> Iterator[Row]:
     ours, peers = project.measure(runs, code=True)
     figures = ours.answered_s, "s", PEER, peers.answered_s
-    yield Row("one line, until the new code answers", *figures, at_most=0.85, note=_profile(ours))
+    yield Row("one line, until the new code answers", *figures, at_most=0.4, note=_profile(ours))
     note = f"{PEER}: {peers.failed_requests}"
     yield Row("  failed meanwhile", ours.failed_requests, "requests", at_most=0, note=note)
     yield Row("  until the command returns", ours.returned_s, "s", PEER, peers.returned_s)
     figures = ours.returned_s - WATCHED_S, "s", f"{PEER}'s new code", peers.answered_s
     yield Row("  that without watching the new instance", *figures, at_most=1.5)
-    yield _no_change_row("no change", project, runs, at_most=1.1)
-    our_mib, peer_mib = map(_daemons_mib, project.sides)
-    yield Row("memory of the node's daemons (PSS)", our_mib, "MiB", PEER, peer_mib, at_most=DAEMONS_MIB_MAX / peer_mib)
+
+
+def _fresh_clone_row(project: Project, runs: int) -> Row:
+    manor, peer = project.sides
+
+    def deploy_clone() -> float:
+        with manor.in_fresh_clone(project.directory) as clone:
+            return seconds(partial(manor.deploy, clone))
+
+    our_s, peer_s = in_turn(runs, deploy_clone, partial(seconds, partial(peer.deploy, project.directory)))
+    return Row("no change, from a fresh clone with an empty cache", our_s, "s", PEER, peer_s, at_most=2)
 
 
 def _no_change_row(title: str, project: Project, runs: int, at_most: float) -> Row:
@@ -440,10 +466,6 @@ def _variant_rows(
             yield _engine_row(project, engine(), "classic", runs, at_most=1.15)
     with _deployed(sides, home, MANY_FILES if size is Size.FULL else replace(MANY_FILES, source_files=200)) as project:
         yield _change_row(f"one of {project.shape.source_files:,} files", project, runs, at_most=0.6)
-    shape = replace(SMALL, name="rootless")
-    with sides[0].as_ordinary_user(home / shape.name), _deployed(sides, home, shape) as project:
-        yield _change_row("one line, from a client that is not root", project, runs)
-        yield _no_change_row("  no change", project, runs, at_most=1.1)
 
 
 @dataclass(slots=True)

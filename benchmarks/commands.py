@@ -41,7 +41,7 @@ class Case(NamedTuple):
 CASES = (
     Case("config"),
     Case("ps", at_most=1.0),
-    Case("logs", at_most=1.0),
+    Case("logs --tail all", at_most=1.0),
     Case("logs --tail 10 web"),
     Case("exec -T web busybox true", at_most=1.0),
     Case("run --rm -T web busybox true"),

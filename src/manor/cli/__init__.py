@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final
 
-from manor.host.kernel.startup import QuickExit, importing, preload_msgspec
+from manor.host.kernel.startup import defer_imports, importing, run_command
 
 USAGE: Final = 2
 _INTERRUPTED: Final = 130
-# A deployment and its vagga process hold an object for each file of an image, which the collector would often rescan.
-_DEPLOY_GC_THRESHOLD: Final = 500_000
+# These commands build and start nothing on this machine, and their imports take longer than their work.
+_BRIEF: Final = ("config", "ps", "logs", "exec", "top", "cp", "status", "releases")
 
 # The options that may stand before the command's name, as in `docker compose`.
 _LEADING_OPTIONS: Final = {"-p": "--project-name", "-f": "--file"} | {
@@ -108,20 +108,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     # A call from Python must leave the caller's process as it is.
     if argv is not None:
         return _load(name)(rest)
-    quick_exit = QuickExit()
     try:
-        quick_exit.status = _run_as_program(name, rest)
-        return quick_exit.status
+        return run_command(lambda: _run_as_program(name, rest), collects_rarely=name in ("deploy", *_BRIEF))
     except KeyboardInterrupt:
         # This covers Ctrl-C during the imports. A running command handles it itself.
         return _INTERRUPTED
 
 
 def _run_as_program(name: str, rest: list[str]) -> int:
-    if name == "deploy":
-        gc.set_threshold(_DEPLOY_GC_THRESHOLD)
-    with importing():
-        preload_msgspec()
+    if name in _BRIEF:
+        defer_imports()
     with contextlib.ExitStack() as stack:
         # Freezing keeps the interpreter from collecting garbage as it exits.
         stack.callback(gc.freeze)

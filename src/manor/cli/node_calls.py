@@ -9,12 +9,12 @@ import os
 import sys
 from typing import TYPE_CHECKING, cast
 
-import msgspec
-from msgspec.json import decode
-
 from manor.config.errors import ManorError
+from manor.host.kernel.startup import run_command
 
 if TYPE_CHECKING:
+    import msgspec
+
     from manor.deploy.provision.calls import CallName
 
 
@@ -23,6 +23,8 @@ def respond(name: CallName, request: bytes) -> msgspec.Struct | str:
 
     Each call imports only its own code, because imports take most of its time.
     """
+    from msgspec.json import decode
+
     match name:
         case "apply-logins":
             from manor.deploy.provision.node_store import NodeStore
@@ -99,17 +101,22 @@ def respond(name: CallName, request: bytes) -> msgspec.Struct | str:
 
 
 def print_response(response: msgspec.Struct | str) -> None:
-    sys.stdout.buffer.write(os.fsencode(response) if isinstance(response, str) else msgspec.json.encode(response))
+    from msgspec.json import encode
+
+    sys.stdout.buffer.write(os.fsencode(response) if isinstance(response, str) else encode(response))
 
 
-def _main(name: str = "", request: str = "") -> None:
+def _main(name: str = "", request: str = "") -> int:
+    from msgspec import DecodeError
+
     os.umask(0o022)
     try:
         response = respond(cast("CallName", name), request.encode() or sys.stdin.buffer.read())
-    except (ManorError, OSError, msgspec.DecodeError) as error:
+    except (ManorError, OSError, DecodeError) as error:
         sys.exit(str(error))
     print_response(response)
+    return 0
 
 
 if __name__ == "__main__":
-    _main(*sys.argv[1:3])
+    sys.exit(run_command(lambda: _main(*sys.argv[1:3])))

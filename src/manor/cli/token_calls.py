@@ -12,11 +12,12 @@ import os
 import sys
 from typing import TYPE_CHECKING, Final, cast
 
-import msgspec
-
 from manor.config.errors import ManorError
+from manor.host.kernel.startup import run_command
 
 if TYPE_CHECKING:
+    import msgspec
+
     from manor.data.backup.node import Node
     from manor.deploy.provision.calls import CallName
     from manor.http.trust.tokens import Identity
@@ -27,6 +28,8 @@ _AUDITED_CHARACTERS_MAX: Final = 2000
 
 def serve(node: Node, name: str, token: str, body: bytes) -> msgspec.Struct | str:
     """Run a call that a token allows, and return what the token may see of its response. Raises ManorError, OSError."""
+    from msgspec import DecodeError
+
     from manor.cli import node_calls, token_rights
     from manor.http.errors import HttpProblem
     from manor.http.trust.tokens import TOKENS_FILE, Tokens
@@ -40,7 +43,7 @@ def serve(node: Node, name: str, token: str, body: bytes) -> msgspec.Struct | st
         document |= token_rights.describe_request(request)
         rights = token_rights.Rights(identity, node)
         rights.check(request)
-    except (ManorError, msgspec.DecodeError):
+    except (ManorError, DecodeError):
         _audit(node, identity, document, "refused")
         raise
     _audit(node, identity, document, "allowed")
@@ -88,7 +91,9 @@ def _attach(ticket: str) -> int:
     return attach(redeem_ticket(ticket))
 
 
-def _main(arguments: list[str]) -> int | str:
+def _main(arguments: list[str]) -> int:
+    from msgspec import DecodeError
+
     os.umask(0o022)
     try:
         match arguments:
@@ -96,10 +101,10 @@ def _main(arguments: list[str]) -> int | str:
                 return _attach(ticket)
             case [name]:
                 return _call(name)
-    except (ManorError, OSError, msgspec.DecodeError) as error:
-        return str(error)
-    return "usage: manor-call NAME | manor-call attach TICKET"
+    except (ManorError, OSError, DecodeError) as error:
+        sys.exit(str(error))
+    sys.exit("usage: manor-call NAME | manor-call attach TICKET")
 
 
 if __name__ == "__main__":
-    sys.exit(_main(sys.argv[1:]))
+    sys.exit(run_command(lambda: _main(sys.argv[1:])))

@@ -9,7 +9,10 @@ import importlib
 import importlib.util
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+
+# Imports, and the files of an image, are many objects that the collector would otherwise often rescan.
+_GC_THRESHOLD = 500_000
 
 
 @contextlib.contextmanager
@@ -36,6 +39,25 @@ class QuickExit:
                 stream.flush()
             if self.status is not None:
                 os._exit(self.status)
+
+
+def run_command(function: Callable[[], int], *, collects_rarely: bool = True) -> int:
+    """Call a program's main function, which has yet to import msgspec, and make the exit quick."""
+    quick_exit = QuickExit()
+    if collects_rarely:
+        gc.set_threshold(_GC_THRESHOLD)
+    preload_msgspec()
+    quick_exit.status = function()
+    return quick_exit.status
+
+
+def defer_imports() -> None:
+    """Let each later `import` wait until its name is used, if this Python can.
+
+    That does not suit a process that changes its root directory, or that imports ahead of time on purpose.
+    """
+    if sys.version_info >= (3, 15):
+        sys.set_lazy_imports("all")
 
 
 def preload_http_client() -> None:

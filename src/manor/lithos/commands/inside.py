@@ -9,9 +9,10 @@ from pathlib import Path
 from manor.host.kernel.process import find_main_process, is_alive
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.state import Record, RecordStore
+from manor.lithos.commands.foreground import run_inside
 from manor.lithos.commands.overrides import Overrides, find_program
 from manor.lithos.errors import Fatal
-from manor.lithos.instance.container_exec import MAIN_ENVIRON, run_inside
+from manor.lithos.instance.container_exec import MAIN_ENVIRON
 from manor.lithos.instance.own_variables import container_sets_variable, read_config_of
 
 
@@ -29,11 +30,10 @@ def exec_in_instance(places: Places, name: str, command: Sequence[str], override
         environ = Path(f"/proc/{main_pid}/environ").read_bytes().split(b"\0")
         uid = Path(f"/proc/{main_pid}").stat().st_uid
         variables = [os.fsdecode(variable) for variable in environ if variable]
-        found = find_program(
-            Path(f"/proc/{record.init_pid}/root"),
-            command[0],
-            [*overrides.variables, *variables, _configured_path(record)],
-        )
+        search = [*overrides.variables, *variables]
+        if not any(variable.startswith("PATH=") for variable in search):
+            search.append(_configured_path(record))
+        found = find_program(Path(f"/proc/{record.init_pid}/root"), command[0], search)
         keeps_home = bool(overrides.user) and container_sets_variable(record, "HOME")
         words = overrides.exec_request(record.init_pid, [found, *command[1:]], keeps_home=keeps_home)
         needs_term = os.isatty(0) and not container_sets_variable(record, "TERM")

@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import fcntl
 import os
-import signal
 import socket
-import struct
-import sys
-import termios
-import tty
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,8 +17,6 @@ EXEC_OPTIONS: Final = "restart this container to use exec options"  # see execut
 ANSWER_BYTES_MAX: Final = 32
 PACKET_BYTES_MAX: Final = 60_000  # just below manor-init's limit
 BLOCK_BYTES: Final = 65_536
-_TIOCSPTLCK: Final = 0x4004_5431  # asm-generic/ioctls.h
-_TIOCGPTPEER: Final = 0x5441
 
 
 def allow_reopening(stdio: Sequence[int]) -> None:
@@ -76,78 +67,3 @@ def request_exec(files: Path, command: Sequence[str], variables: Sequence[str], 
     finally:
         os.close(directory)
     return connection
-
-
-# --- with a terminal --------------------------------------------------------------------------------------------------
-
-
-def run_inside(files: Path, init_pid: int, owner: int, command: Sequence[str], variables: Sequence[str]) -> int:
-    """Run a program in the foreground and return its exit status, 128+N for signal N.
-
-    `owner` is the host uid of the main process.
-    """
-    if not all(os.isatty(fd) for fd in (0, 1)):
-        with request_exec(files, command, variables, (0, 1, 2)) as connection:
-            return asyncio.run(_wait(connection, lambda: None))
-    master, slave = _terminal_inside(init_pid, owner)
-    before = termios.tcgetattr(0)
-    try:
-        _copy_size(master)
-        with request_exec(files, command, variables, (slave, slave, slave)) as connection:
-            os.close(slave)
-            tty.setraw(0, termios.TCSADRAIN)  # keep type-ahead for the program
-            status = asyncio.run(_wait(connection, lambda: _relay(master)))
-        _write_rest(master)
-        return status
-    finally:
-        termios.tcsetattr(0, termios.TCSADRAIN, before)
-        os.close(master)
-
-
-def _terminal_inside(init_pid: int, owner: int) -> tuple[int, int]:
-    """Open a pty in the container's own /dev/pts, so that `tty` finds it. Returns (master, slave)."""
-    master = os.open(f"/proc/{init_pid}/root/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
-    fcntl.ioctl(master, _TIOCSPTLCK, struct.pack("i", 0))
-    slave = fcntl.ioctl(master, _TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
-    os.fchown(slave, owner, -1)
-    return master, slave
-
-
-def _copy_size(master: int) -> None:
-    fcntl.ioctl(master, termios.TIOCSWINSZ, fcntl.ioctl(0, termios.TIOCGWINSZ, b"\0" * 8))
-
-
-async def _wait(connection: socket.socket, begin: Callable[[], None]) -> int:
-    begin()
-    answer = await asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX)
-    if not answer:
-        print("\r\nthe container has ended", file=sys.stderr)
-        return 128 + signal.SIGKILL
-    return int(answer)
-
-
-def _relay(master: int) -> None:
-    """Relay between our terminal and the pty until the event loop stops."""
-    loop = asyncio.get_running_loop()
-
-    def copy(source: int, target: int) -> None:
-        try:
-            block = os.read(source, BLOCK_BYTES)
-        except OSError:  # EIO: the other end is closed
-            block = b""
-        if not block:
-            loop.remove_reader(source)
-        while block:
-            block = block[os.write(target, block) :]
-
-    loop.add_signal_handler(signal.SIGWINCH, _copy_size, master)
-    loop.add_reader(0, copy, 0, master)
-    loop.add_reader(master, copy, master, 1)
-
-
-def _write_rest(master: int) -> None:
-    """Flush the output that remains in the pty."""
-    os.set_blocking(master, False)
-    with contextlib.suppress(OSError):
-        while block := os.read(master, BLOCK_BYTES):
-            os.write(1, block)

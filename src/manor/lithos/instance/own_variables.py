@@ -7,7 +7,6 @@ from pathlib import Path
 from manor.config.errors import ConfigError
 from manor.host.container.accounts import find_account
 from manor.host.lithos_files.container import ContainerConfig
-from manor.host.lithos_files.container_file import read_container
 from manor.host.lithos_files.processes import entry_of_instance
 from manor.host.lithos_files.state import Record
 from manor.image_delivery.layers import locate
@@ -33,6 +32,9 @@ def container_sets_variable(record: Record, name: str) -> bool:
 
 def read_config_of(record: Record) -> ContainerConfig | None:
     """Return the config of a running container, or None if its image has changed or is gone."""
+    # `manor exec` seldom needs the config, and importing its reader would take a sixth of its time on the node.
+    from manor.host.lithos_files.container_file import read_container
+
     try:
         return read_container(Path(record.image), entry_of_instance(record.config).config, warn=lambda _: None).value
     except ConfigError:
