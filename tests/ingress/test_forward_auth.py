@@ -99,7 +99,8 @@ def test_each_route_counts_its_requests_once_and_across_a_reload(ingress, send):
     assert [send("limited.test/a.js")["status"] for _ in range(3)] == [200, 200, 429]
     ingress.serve([*routes("shop/web", {"domain": "a.test", "port": 8001}), *ROUTES], **OPTIONS)
     wait_until(lambda: ingress.request("a.test")[0] == 200 and ingress.status().is_reloaded)
-    assert [ingress.request("limited.test", path)[0] for path in ("/", "/other")] == [429, 200]
+    assert [ingress.request("limited.test", path)[0] for path in ("/", "/other", "/Other")] == [429, 200, 200]
+    assert ingress.request("limited.test", "/other")[0] == 429
 
 
 def test_it_is_a_protection_like_the_others():

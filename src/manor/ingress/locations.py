@@ -143,11 +143,11 @@ def _unavailable(name: str, status: int, log: str) -> str:
 def _selector(options: RouteOptions) -> str:
     """Return the match of a route's `location`.
 
-    A protected path also takes the spellings that applications may read as the same.
+    A protected or rate-limited path also takes the spellings that applications may read as the same.
     """
     if not options.shown_path:
         return "/"
-    if not options.is_protected:
+    if not (options.is_protected or options.rate_limit):
         return f"~ {quoted(_path_pattern(options, '$'))}"
     path = options.path if options.match == "prefix" else options.path.rstrip("/")
     end = {"segments": _SEGMENT_END, "prefix": "", "exact": f"(?:{_SEPARATOR})?$"}[options.match]

@@ -93,6 +93,11 @@ FLASK = shapes.MONOREPO
 NODE = {
     "package.json": json.dumps({"scripts": {"start": "node main.js"}, "dependencies": {"semver": "7"}}),
     "main.js": """\
+        new (require("node:sqlite").DatabaseSync)("/data/a.db").exec("create table if not exists t (id)")
+        const { DatabaseSync } = require("node:sqlite")
+        const uploadPath = "public/uploads";
+        new DatabaseSync("./var/a.db").exec("select * from t")
+        require("fs").writeFileSync(`${uploadPath}/a`, "")
         const word = require("semver").valid("1.0.0") && "hello"
         require("http").createServer((_, response) => response.end(word)).listen(process.env.PORT)
     """,

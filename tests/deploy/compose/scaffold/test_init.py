@@ -150,7 +150,8 @@ def test_the_variables_lead_to_the_database(run, files, image, expected):
     run(files)
     services = load()
     password = Path("db.env").read_text().split()[0].partition("=")[2]
-    given = {name: value for name, value in services["web"].environment.items() if name != "SECRET_KEY"}
+    unrelated = ("SECRET_KEY", "FORWARDED_ALLOW_IPS")
+    given = {name: value for name, value in services["web"].environment.items() if name not in unrelated}
     assert (services["db"].image, given) == (image, {name: value.format(password) for name, value in expected.items()})
     assert len(password) == 64 and password in services["db"].environment.values()
 
@@ -161,6 +162,36 @@ def test_sqlite_and_uploads_get_volumes(run):
     for name in ("web", "migrate"):
         assert {mount.target for mount in services[name].volumes} == {"/data", "/app/uploads"}
     assert services["web"].environment["DEBUG"] == "False" and not is_shipped("db.sqlite3")
+
+
+def server(source, *dependencies):
+    return package(*dependencies) | {"main.js": source}
+
+
+@pytest.mark.parametrize(
+    ("files", "targets", "link"),
+    [
+        (server("new DatabaseSync('./var/a.db')"), {"/data"}, "ln -s /data/a.db var/a.db"),
+        (server("require('node:sqlite'); new DatabaseSync(process.env.DB_PATH || 'a.db')"), {"/data"}, ""),
+        (server("multer({ dest: 'uploads/' })", "multer"), {"/app/uploads"}, ""),
+        (server("destination: (q, f, cb) => {\r\n cb(null, './up')\r\n}", "multer"), {"/app/up"}, ""),
+        (server("const uploadDir = process.env.DIR || 'files';"), {"/app/files"}, ""),
+        (flask("", "app.config['UPLOAD_FOLDER'] = 'static/up'"), {"/app/static/up"}, ""),
+        (flask("", "URL = 'sqlite:///./a.db'"), {"/data"}, "ln -s /data/a.db a.db"),
+        (flask("", "sqlite3.connect('a.db')"), {"/data"}, "ln -s /data/a.db a.db"),
+        (flask("psycopg2", "DEFAULT = 'sqlite:///a.db'; os.environ['DATABASE_URL']"), set(), ""),
+        (flask("", "UPLOAD_URL = 'api/upload'"), set(), ""),
+    ],
+)
+def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
+    assert "volume" not in run(files)
+    assert {mount.target for mount in load()["web"].volumes} == targets
+    assert link in Path("Dockerfile").read_text()
+
+
+def test_a_python_server_believes_the_ingress_about_https(run):
+    run(DJANGO)
+    assert load()["web"].environment["FORWARDED_ALLOW_IPS"] == "*"
 
 
 def test_secrets_reach_neither_git_nor_the_image(run):
@@ -195,14 +226,17 @@ def test_a_required_value_that_is_unknown_stops_a_deployment(run):
     with pytest.raises(Exception, match=r"web\.env:1:.*write the value of STRIPE_SECRET_KEY here"):
         load()
     Path("web.env").write_text("STRIPE_SECRET_KEY=mine")
-    assert load()["web"].environment == {"TITLE": "5$ shop", "STRIPE_SECRET_KEY": "mine"}
+    assert load()["web"].environment == {"TITLE": "5$ shop", "STRIPE_SECRET_KEY": "mine", "FORWARDED_ALLOW_IPS": "*"}
 
 
 @pytest.mark.parametrize(
     ("files", "words"),
     [
         (flask("psycopg2", ""), "found a driver for PostgreSQL, but no variable with its address"),
-        (flask("", "URI = 'sqlite:///app.db'"), "app.py:3: could not tell how to put the SQLite file into a volume"),
+        (flask("flask-sqlalchemy", "URI = 'sqlite:///a.db'"), "app.py:3: could not tell how to put the SQLite file"),
+        (flask("", "UPLOAD_DIR = BASE / 'up'\nrequest.files"), "app.py:4: could not tell where this writes files"),
+        (server("fs.writeFileSync(path, text)"), "main.js:1: could not tell where this writes files"),
+        (server("new DatabaseSync(join(__dirname, 'a.sqlite'))"), "could not tell how to put the SQLite file"),
         (flask("", "@router.get('/health')\ndef a(): ..."), "app.py:3: could not tell this route's full path"),
         (flask("celery", ""), "could not tell how to start a worker of celery"),
         (flask("", "env = ("), "app.py: could not parse this file"),

@@ -41,6 +41,7 @@ class Application(Struct, kw_only=True):
         build_secrets: the file of each secret that the new Dockerfile mounts.
         left_out: patterns for .dockerignore, besides those of every project.
         client: the program in the image that can make the health check's request.
+        environment: variables that its server needs, although its source does not read them.
         service: further keys of its service.
         migration: the keys that make a service run its migrations.
         volumes: where each named volume is mounted.
@@ -59,6 +60,7 @@ class Application(Struct, kw_only=True):
     port: int = PORT
     client: Client | None = None
     health_path: str | None = None
+    environment: dict[str, str] = {}
     service: Data = {}
     migration: Data = {}
     volumes: dict[str, str] = {}

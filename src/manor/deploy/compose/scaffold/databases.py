@@ -21,6 +21,9 @@ _PARTS: Final = {
     "password": "PASSWORD|PASS",
     "name": "NAME|DB|DATABASE|DBNAME",
 }
+_SQLITE_USE: Final = (
+    r"""sqlite(\+\w+)?:///|backends\.sqlite3|= *"sqlite"|sqlite3?\.connect\(|(?:node|bun):sqlite|\.sqlite3?["'`]"""
+)
 _SQLITE_DRIVERS: Final = {
     "better-sqlite3", "sqlite3", "github.com/mattn/go-sqlite3", "modernc.org/sqlite", "gorm.io/driver/sqlite",
 }  # fmt: skip
@@ -150,10 +153,13 @@ def connection_values(
     }
 
 
+def has_database_driver(application: Application) -> bool:
+    return any(application.dependencies & server.drivers.keys() for server in SERVERS if server.passwords)
+
+
 def place_sqlite(application: Application, variables: Mapping[str, Variable]) -> dict[str, str]:
     """Give an SQLite database a volume, and return the variables that lead there."""
-    uses = search(application.sources, r"""sqlite(\+\w+)?:///|backends\.sqlite3|= *"sqlite"|sqlite3\.connect\(""")
-    at, match = next(uses, (None, None))
+    at, match = next(search(application.sources, _SQLITE_USE), (None, None))
     if at is None and not application.dependencies & _SQLITE_DRIVERS:
         return {}
     values = {}

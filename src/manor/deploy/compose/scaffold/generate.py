@@ -27,12 +27,14 @@ from manor.deploy.compose.scaffold.python import detect_python
 from manor.deploy.compose.scaffold.settings import Settings, choose_settings, format_env_file, new_secret
 from manor.deploy.compose.scaffold.sites import detect_static_site
 from manor.deploy.compose.scaffold.variables import find_variables
+from manor.deploy.compose.scaffold.written_files import note_other_writes
 from manor.deploy.compose.yaml_output import dump
 from manor.vagga.inputs.applications import source_files
 from manor.vagga.inputs.file_digests import ProjectFiles
 
 COMPOSE_FILE: Final = "compose.yaml"
 _HEADER: Final = "# `manor up` or `docker compose up` runs this on your machine, and `manor deploy` on the cluster.\n"
+_VOLUMES_COMMENT: Final = "# A deployment deletes the files that `web` writes outside its `volumes`.\n"
 _QUEUES: Final = {"celery", "rq", "dramatiq", "huey", "arq", "bull", "bullmq", "github.com/hibiken/asynq"}
 
 
@@ -73,6 +75,7 @@ def generate(root: Path) -> Scaffold:
     env_files |= {"web.env": settings} if format_env_file(settings) else {}
     _review_migration(application, has_database="db.env" in env_files or "data" in application.volumes)
     _note_other_programs(root, application)
+    note_other_writes(application)
 
     is_new = application.dockerfile and not (root / "Dockerfile").is_file()
     files = {"Dockerfile": "\n".join([*application.dockerfile, ""])} if is_new else {}
@@ -184,6 +187,7 @@ def _format_compose_file(
         for file, one in env_files.items()
         if (names := [*one.private, *(variable.name for variable in one.missing)])
     ]
+    comments += [_VOLUMES_COMMENT] * bool(application.sources)
     return "".join([_HEADER, *comments, dump(_escaped(_without_empty(document)))])
 
 

@@ -7,6 +7,7 @@ import shlex
 from typing import Final
 
 from manor.deploy.compose.scaffold.application import DATA, Application, copy_lines, find_port, quote, read_sources
+from manor.deploy.compose.scaffold.written_files import keep_written_files
 from manor.vagga.inputs.applications import find_go_programs
 from manor.vagga.inputs.file_digests import ProjectFiles
 
@@ -51,6 +52,7 @@ def detect_go(files: ProjectFiles) -> Application | None:
         f"RUN mkdir -p /app {DATA} && chown 1000:1000 /app {DATA}",
         f"ENV PORT={application.port}",
         "WORKDIR /app",
+        *keep_written_files(application, files.root, "/app"),
         "COPY --from=build /web /usr/local/bin/web",
         "# The program may read templates and other files.",
         "COPY --chown=1000:1000 . .",

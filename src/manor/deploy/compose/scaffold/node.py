@@ -21,6 +21,7 @@ from manor.deploy.compose.scaffold.application import (
     search,
 )
 from manor.deploy.compose.scaffold.sites import new_site, nginx_stage
+from manor.deploy.compose.scaffold.written_files import keep_written_files
 from manor.vagga.inputs.applications import choose_node_major
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.manifests import table
@@ -128,6 +129,7 @@ def detect_node(files: ProjectFiles) -> Application | None:
         f"RUN mkdir -p /app {DATA} && chown node /app {DATA}",
         f"ENV NODE_ENV=production HOST=0.0.0.0 PORT={application.port} {_PATH}",
         "WORKDIR /app",
+        *keep_written_files(application, files.root, "/app"),
         "COPY --from=build --chown=1000:1000 /app /app",
         "COPY --chown=1000:1000 . .",
         "USER node",

@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from manor.deploy.compose.scaffold.application import PORT, Application, Client, read_text
+from manor.deploy.compose.scaffold.application import DATA, PORT, Application, Client, read_text
 from manor.deploy.compose.stored_files import DOTENV, Checkout
 from manor.vagga.inputs.applications import DOCKERFILES
 from manor.vagga.inputs.dockerfile_syntax import BuildSetting, StageLine, read_dockerfile
@@ -36,6 +36,7 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
         dependencies=found.dependencies,
         port=found.port,
         health_path=found.health_path,
+        environment=found.environment,
         service=found.service,
         notes=found.notes,
     )
@@ -74,7 +75,7 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
         application.note("could not tell how to check this image's health", "add a `healthcheck` to compose.yaml", file)
     if found.migration:
         _keep_migration(application, found, root / context, file, final)
-    for path in found.volumes.values():
+    for path in (path for path in found.volumes.values() if path != DATA):
         remedy = "mount a volume there in compose.yaml"
         application.note(f"could not tell where the image has the directory `{os.path.basename(path)}`", remedy, file)
     return application

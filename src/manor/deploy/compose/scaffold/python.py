@@ -24,7 +24,8 @@ from manor.deploy.compose.scaffold.application import (
     read_text,
     search,
 )
-from manor.deploy.compose.scaffold.databases import SERVERS
+from manor.deploy.compose.scaffold.databases import has_database_driver
+from manor.deploy.compose.scaffold.written_files import keep_written_files, link_sqlite_file
 from manor.vagga.inputs.applications import NEEDED_LIBRARIES, PythonApplication, find_python_application
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.manifests import parse_toml, strings, table, tables
@@ -55,6 +56,8 @@ def detect_python(files: ProjectFiles) -> Application | None:
         directory=directory,
         sources=read_sources(files.root, directory, ".py"),
         client="python",
+        # Without this, gunicorn and uvicorn ignore the ingress's X-Forwarded-Proto, and Django rejects forms.
+        environment={"FORWARDED_ALLOW_IPS": "*"},
     )
     installation = _install(application, files, manifest, places)
     server = "uvicorn" if found.framework == "FastAPI" else "gunicorn"
@@ -62,19 +65,19 @@ def detect_python(files: ProjectFiles) -> Application | None:
         installation.append(f"RUN {_PIP} {' '.join(missing)}")
     application.dependencies |= set(missing)
 
-    links: list[str] = []
+    inside = os.path.normpath(f"/app/{directory}")
+    links = keep_written_files(application, files.root, inside)
     if found.framework == "FastAPI":
         command = [server, f"{found.module}:{found.variable}", "--host=0.0.0.0", f"--port={PORT}"]
     else:
         command = [server, _find_wsgi_application(application, found), f"--bind=0.0.0.0:{PORT}", "--threads=4"]
     if found.framework == "Django":
-        links = _keep_django_files(application)
+        links += _keep_django_files(application)
         command = _serve_django(application, command)
     application.migration = _find_migration(application, files, found, command[1])
 
     version = _choose_version(application, files, places, manifest)
     libraries = (NEEDED_LIBRARIES[name][0] for name in application.dependencies & NEEDED_LIBRARIES.keys())
-    inside = os.path.normpath(f"/app/{directory}")
     owned = shlex.join(dict.fromkeys([inside, DATA, *application.volumes.values()]))
     application.dockerfile = [
         "# The full image has the compilers that some packages need.",
@@ -219,13 +222,12 @@ def _keep_django_files(application: Application) -> list[str]:
             application.volumes["media"] = f"{inside}/{match[1]}"
         else:
             application.note("could not tell where uploads are stored", "mount a volume there in compose.yaml", at)
-    has_driver = any(application.dependencies & server.drivers.keys() for server in SERVERS if server.passwords)
-    if has_driver and any(search(application.sources, r"DATABASE_URL|dj_database_url|env\.db")):
+    if application.sqlite_file:
+        return []
+    if has_database_driver(application) and any(search(application.sources, r"DATABASE_URL|dj_database_url|env\.db")):
         return []
     for _, match in search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{below_base}"""):
-        application.sqlite_file = match[1]
-        application.left_out.append(f"**/{match[1]}*")
-        return [f"RUN ln -s {DATA}/{match[1]} {match[1]}"]
+        return [link_sqlite_file(application, match[1])]
     return []
 
 

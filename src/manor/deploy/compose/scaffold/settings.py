@@ -38,7 +38,7 @@ def new_secret() -> str:
 
 def choose_settings(application: Application, variables: Mapping[str, Variable], known: Mapping[str, str]) -> Settings:
     """Sort the variables. `known` has the values that lead to databases."""
-    settings = Settings()
+    settings = Settings(public=dict(application.environment))
     for name, variable in variables.items():
         if name in known:
             (settings.private if _SECRET.search(name) or "@" in known[name] else settings.public)[name] = known[name]

@@ -1,0 +1,69 @@
+"""Find the files that an application writes, and keep them in volumes: a deployment deletes all others."""
+
+from __future__ import annotations
+
+import posixpath
+import shlex
+from pathlib import Path
+from typing import Final
+
+from manor.deploy.compose.git_files import tracked_files
+from manor.deploy.compose.scaffold.application import DATA, Application, search
+from manor.deploy.compose.scaffold.databases import has_database_driver
+
+# Only a literal that is used as it stands is certain to be relative to the working directory.
+_RELATIVE: Final = r"(?:\./)?(?P<path>\w[\w.-]*(?:/\w[\w.-]*)*)"
+_DEFAULT_OF_VARIABLE: Final = r"""(?:process\.env\.\w+ *(?:\|\||\?\?) *|os\.(?:environ\.get|getenv)\(["']\w+["'], *)?"""
+_LITERAL: Final = rf"""{_DEFAULT_OF_VARIABLE}(?:Path\()?["'`]{_RELATIVE}/?["'`](?= *(?:[,;)}}#]|//|$))"""
+_UPLOAD_SETTING: Final = rf"""(?i:uploads?_?(?:dir(?:ectory)?|folder|path|root))["'\]]* *(?:: *\w+ *)?:?= *{_LITERAL}"""
+_MULTER_DIRECTORY: Final = rf"\b(?:dest: *|destination\b(?:: *|[^;]{{0,200}}?\(null, *)){_LITERAL}"
+_SQLITE_FILE: Final = (
+    rf"""(?:\bDatabase(?:Sync)?\(|sqlite3?\.(?:connect|Open)\(|\.Open\("sqlite3?", *)\s*["'`]{_RELATIVE}["'`]"""
+)
+_SQLITE_URL: Final = rf"""(?:= *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{_RELATIVE}["']"""
+_WRITE: Final = (
+    r"\b(?:request\.files|UploadFile|multer|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile|lowdb)\b"
+    r"|\b(?:(?:write|append)File(?:Sync)?|createWriteStream|write_text|write_bytes|shelve\.open|TinyDB)\("
+    r"""|\bos\.(?:Create|WriteFile|OpenFile)\(|\bopen\(.*, *(?:mode *= *)?["'][wax][bt+]*["']"""
+)
+
+
+def keep_written_files(application: Application, root: Path, workdir: str) -> list[str]:
+    """Give uploads and an SQLite file a volume, and return the instructions to run in the working directory."""
+    patterns = [_UPLOAD_SETTING, *[_MULTER_DIRECTORY] * ("multer" in application.dependencies)]
+    uploads = _find_paths(application, patterns)
+    for number, path in enumerate(uploads, 1):
+        application.volumes[f"uploads{number if number > 1 else ''}"] = f"{workdir}/{path}"
+    lines = [f"RUN mkdir -p {shlex.join(uploads)} && chown 1000:1000 {shlex.join(uploads)}"] if uploads else []
+
+    # Beside a server, such a URL is for development. Flask-SQLAlchemy's directory depends on its version.
+    is_url_certain = not has_database_driver(application) and "flask-sqlalchemy" not in application.dependencies
+    patterns = [_SQLITE_FILE, *[_SQLITE_URL] * is_url_certain]
+    databases = _find_paths(application, patterns)
+    if len(databases) == 1 and "." in databases[0]:
+        # A committed database is a part of the code.
+        is_committed = databases[0] in tracked_files(root / application.directory)
+        lines += [] if is_committed else [link_sqlite_file(application, databases[0])]
+    return lines
+
+
+def _find_paths(application: Application, patterns: list[str]) -> list[str]:
+    return sorted({match["path"] for pattern in patterns for _, match in search(application.sources, pattern)})
+
+
+def link_sqlite_file(application: Application, path: str) -> str:
+    """Return the instruction that links a file of the working directory into the volume at DATA."""
+    directory, name = posixpath.split(path)
+    application.sqlite_file = name
+    application.volumes["data"] = DATA
+    application.left_out.append(f"**/{name}*")
+    prepare = f"mkdir -p {directory} && chown 1000:1000 {directory} && " if directory else ""
+    return f"RUN {prepare}ln -s {DATA}/{name} {path}"
+
+
+def note_other_writes(application: Application) -> None:
+    """Name a place where the source writes files, unless a directory has got a volume."""
+    at, _ = next(search(application.sources, _WRITE), (None, None))
+    if at is not None and not application.volumes.keys() - {"data"}:
+        message = "could not tell where this writes files, and a deployment deletes those outside volumes"
+        application.note(message, "if they must last, mount a volume there in compose.yaml", at)
