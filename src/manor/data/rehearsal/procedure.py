@@ -31,6 +31,7 @@ from manor.data.rehearsal.services import (
 )
 from manor.data.rehearsal.volumes import Source, copy_volumes, find_sources
 from manor.host.lithos_files.container import DataVolume, Persistent
+from manor.host.volumes.disk.volume import Volume
 from manor.lithos.instance.host import Host, prepare
 from manor.lithos.master.bootstrap import read_master_config
 from manor.model.rehearsal.messages import DatabaseResult, Health, Order, Report, ServiceResult, UnsupportedDatabase
@@ -69,7 +70,7 @@ def rehearse(project: str, order: Order, show_step: ShowStep) -> Report:
         show_step("copying the volumes")
         copy_volumes(sources, work)
         report = Report(
-            copied_bytes=sum(source.size for source in sources),
+            copied_bytes=Volume(work / "volumes").size(),
             uncopied=uncopied | _host_paths(members),
             file_volumes=tuple(source.target.name for source in sources if not (source.servers or source.other_engine)),
         )
