@@ -8,7 +8,7 @@ A node calls `syncfs` instead of `fsync` per file, which would take tens of seco
 a leader. Uploads by rsync are copied before they are verified: an account that can write to the staging directory could
 otherwise keep a file open and change it later, in every image that shares it.
 
-A node that has an image in another sandbox copies it from there, if the sender proves to have it too (`proof.py`).
+A node that has a part of an image in another sandbox copies it, if the sender proves to have it too (`proof.py`).
 
 A delivery is `begin` (the manifest), `objects`, `commit`, `spread` and the release, all below `/v1/delivery/`. Every
 request is idempotent, so the same push resumes after either side was killed. If the first node's disk fails, the sender

@@ -15,6 +15,7 @@ import contextlib
 import errno
 import hashlib
 import hmac
+import math
 import os
 import pwd
 import secrets
@@ -32,7 +33,7 @@ from manor.image_delivery import packs
 from manor.image_delivery.batches import BatchQueue, Range, count_bytes, decode_batch, read_batch
 from manor.image_delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.image_delivery.objects import ImageTree, hash_pieces, remove_unused_objects
-from manor.image_delivery.proof import MISSING_BYTES_MIN, prove
+from manor.image_delivery.proof import PART_BYTES_MIN, find_shared_objects, prove, sample_hashes
 from manor.image_delivery.times import parse_times
 from manor.model.delivery_errors import BadUsage, Corrupt, DiskFailed, NameTaken, NoSpace, NotBegun
 from manor.model.path_names import check_id, check_image_name, check_sandbox_name
@@ -63,14 +64,23 @@ class BadObjects(Corrupt):
         self.names = names[:WRONG_NAMED]
 
 
+@dataclass(frozen=True, slots=True)
+class _Offer:
+    """Objects that another sandbox has in `store`; see `proof.py`."""
+
+    store: Path
+    objects: list[str]
+    challenge: str = field(default_factory=secrets.token_hex)
+
+
 @dataclass(slots=True)
 class _Delivery:
     tree: ImageTree
     staging: Path
     active_at: float = field(default_factory=time.time)
     times: str = ""  # as in `times.py`; empty: files get the time at which they arrive
-    challenge: str = ""  # see `proof.py`
-    may_reuse: bool = True  # a proof is tried once
+    offer: _Offer | None = None
+    may_offer: bool = True  # a proof is tried once
 
 
 class Receiver:
@@ -103,11 +113,8 @@ class Receiver:
             delivery.staging.mkdir(mode=0o700, exist_ok=True)
             os.utime(delivery.staging)  # fails on a read-only disk
             self._write_state(self._state / "coming" / manifest.id, text, durable=False)
-            is_large = count_bytes(delivery.tree.missing_ranges()) >= MISSING_BYTES_MIN
-            if not (delivery.may_reuse and is_large and self._find_image(manifest.id)):
-                delivery.challenge = ""
-            elif not delivery.challenge:
-                delivery.challenge = secrets.token_hex(16)
+            if delivery.may_offer:
+                delivery.offer, delivery.may_offer = self._find_offer(sandbox, delivery.tree), False
             return {
                 "state": "wanted",
                 "id": manifest.id,
@@ -117,11 +124,12 @@ class Receiver:
                 "batches": True,
                 "objects": sorted(delivery.tree.missing),
                 "offsets": dict(delivery.tree.offsets),
-                "challenge": delivery.challenge,
+                "challenge": delivery.offer.challenge if delivery.offer else "",
+                "offered": delivery.offer.objects if delivery.offer else [],
             }
 
     def reuse(self, sandbox: str, name: str, id: str, proof: str) -> None:
-        """Copy the missing objects from another sandbox, if the proof is right. `commit` reports those that remain.
+        """Copy the offered objects from another sandbox, if the proof is right. `commit` reports those that remain.
 
         Hard links would keep both stores from ever deleting an object. Raises NotBegun, DiskFailed.
         """
@@ -129,20 +137,20 @@ class Receiver:
             if self.has(sandbox, name, id):
                 return
             delivery = self._resume(sandbox, name, id)
-            challenge, delivery.challenge, delivery.may_reuse = delivery.challenge, "", False
-            if not challenge or (found := self._find_image(id)) is None:
+            offer, delivery.offer = delivery.offer, None
+            if offer is None:
                 return
-            store = found[0].image_dir / OBJECTS
 
             def open_object(name: str) -> int:
-                return os.open(f"{store}/{name}", os.O_RDONLY)
+                return os.open(f"{offer.store}/{name}", os.O_RDONLY)
 
             # The other image may be deleted meanwhile.
             with contextlib.suppress(FileNotFoundError):
-                expected = prove(challenge, delivery.tree.manifest, open_object)
+                expected = prove(offer.challenge, offer.objects, open_object)
                 if not hmac.compare_digest(proof.encode(errors="replace"), expected.encode()):
                     return
-                batches = BatchQueue(delivery.tree.missing_ranges())
+                offered = set(offer.objects)
+                batches = BatchQueue([one for one in delivery.tree.missing_ranges() if one[0] in offered])
                 while batch := batches.take():
                     delivery.tree.write(decode_batch(read_batch(batch, open_object)))
                     batches.record(batch, 0.0)
@@ -226,18 +234,33 @@ class Receiver:
     def manifest(self, id: str) -> bytes | None:
         """The manifest of a complete image, by id."""
         check_id(id)
-        found = self._find_image(id)
-        return None if found is None else found[1].read_bytes()
+        files = (path for sandbox, name, _, path in self._complete_images() if self.image_id(sandbox, name) == id)
+        return next(map(Path.read_bytes, files), None)
 
-    def _find_image(self, id: str) -> tuple[Place, Path] | None:
-        """The place and the manifest file of a complete image, in any sandbox."""
+    def _find_offer(self, sandbox: str, tree: ImageTree) -> _Offer | None:
+        """Compare a delivery with the one image of the other sandboxes that seems to have most of what it lacks."""
+        missing = tree.missing.copy()
+        if count_bytes(tree.missing_ranges()) < PART_BYTES_MIN:
+            return None
+        samples = sample_hashes(missing.values())
+        most_hits, store, similar = 0.0, Path(), b""
+        for other, _, place, path in self._complete_images():
+            # The image may be deleted meanwhile.
+            with contextlib.suppress(FileNotFoundError):
+                text = path.read_bytes() if other != sandbox else b""
+                hits = math.inf if text == tree.manifest.text else sum(sample in text for sample in samples)
+                if hits > most_hits:
+                    most_hits, store, similar = hits, place.image_dir / OBJECTS, text
+        objects = find_shared_objects(tree.manifest, parse(similar), missing) if similar else []
+        return _Offer(store, objects) if objects else None
+
+    def _complete_images(self) -> Iterator[tuple[str, str, Place, Path]]:
+        """Yield the sandbox, name, place and manifest file of each image."""
         for path in self._state.glob("*/**/*.manifest"):
             sandbox = path.relative_to(self._state).parts[0]
             name = str(path.relative_to(self._state / sandbox)).removesuffix(".manifest")
-            place = self._places(sandbox) if self.image_id(sandbox, name) == id else None
-            if place is not None and (place.image_dir / name).is_dir():
-                return place, path
-        return None
+            if (place := self._places(sandbox)) is not None and (place.image_dir / name).is_dir():
+                yield sandbox, name, place, path
 
     def incoming(self, sandbox: str) -> dict[str, float]:
         """Deliveries in progress, each with the fraction of its bytes that has arrived."""

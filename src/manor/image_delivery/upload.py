@@ -35,7 +35,8 @@ class BegunDelivery(msgspec.Struct, frozen=True, kw_only=True):
     offsets: dict[str, int] = {}  # of the objects that have partly arrived
     staging: str = ""  # where rsync puts them, as `user`
     user: str = ""
-    challenge: str = ""  # the node has the image in another sandbox; see `proof.py`
+    challenge: str = ""  # the node has the `offered` objects in another sandbox; see `proof.py`
+    offered: list[str] = []
 
 
 def wanted_ranges(manifest: Manifest, begun: BegunDelivery) -> list[Range]:

@@ -135,10 +135,10 @@ class Push:
     def batch_call(self, ranges: Iterable[Range]) -> Call:
         return Call("PUT", self._objects_path, read_batch(ranges, self._open_object))
 
-    def commit_call(self, query: str = "", challenge: str = "") -> Call:
+    def commit_call(self, query: str = "", begun: BegunDelivery | None = None) -> Call:
         fields, times = self._fields | {"id": self.manifest.id}, self.options.times
-        if challenge:
-            fields["proof"] = prove(challenge, self.manifest, self._open_object)
+        if begun is not None and begun.challenge:
+            fields["proof"] = prove(begun.challenge, self.manifest.objects.keys() & begun.offered, self._open_object)
         if times is not None:
             fields["times"] = format_times(times.get(entry.path, 0) for entry in self.manifest.entries)
         return Call("POST", f"/v1/delivery/commit{query}", fields)
@@ -273,7 +273,7 @@ class Push:
                 if ranges and not begun.challenge and not self._send_batches(agent, query, ranges, on_percent):
                     send(self.source, self.manifest, begun, address or host, way, self.inside, on_percent)
                 self.display.node(host, "verifying")
-                self._request(agent, *self.commit_call(query, begun.challenge), object)
+                self._request(agent, *self.commit_call(query, begun), object)
                 break
             except (Corrupt, _Interrupted, rsync.RsyncFailed) as error:
                 failures += 1
