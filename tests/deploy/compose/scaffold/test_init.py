@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -189,6 +190,21 @@ def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
     assert link in Path("Dockerfile").read_text()
 
 
+@pytest.mark.parametrize(
+    ("files", "places", "is_read_only"),
+    [
+        (server("require('formidable')\nfs.writeFileSync(a, b)"), ["main.js:1", "main.js:2"], True),
+        (server("multer({ dest: 'up' })\nfs.writeFileSync(a, b)", "multer"), ["main.js:2"], True),
+        (server("multer({ dest: 'up' })", "multer"), [], False),
+        (server("new Database(file)", "better-sqlite3"), [], True),
+        (server("fs.writeFileSync(a, b)", "next"), ["main.js:1"], False),
+    ],
+)
+def test_a_write_without_a_known_place_fails_instead_of_getting_lost(run, files, places, is_read_only):
+    assert re.findall(r"(\S+): could not tell where this writes", run(files)) == places
+    assert bool(load()["web"].read_only) == is_read_only
+
+
 def test_a_python_server_believes_the_ingress_about_https(run):
     run(DJANGO)
     assert load()["web"].environment["FORWARDED_ALLOW_IPS"] == "*"
@@ -238,6 +254,7 @@ def test_a_required_value_that_is_unknown_stops_a_deployment(run):
         (server("fs.writeFileSync(path, text)"), "main.js:1: could not tell where this writes files"),
         (server("new DatabaseSync(join(__dirname, 'a.sqlite'))"), "could not tell how to put the SQLite file"),
         (flask("", "@router.get('/health')\ndef a(): ..."), "app.py:3: could not tell this route's full path"),
+        (flask("", "app.config.from_mapping(SECRET_KEY='dev')"), "app.py:3: the secret key is in the source"),
         (flask("celery", ""), "could not tell how to start a worker of celery"),
         (flask("", "env = ("), "app.py: could not parse this file"),
         (DJANGO | {"shop/settings.py": "DEBUG = True"}, "shop/settings.py:1: DEBUG is on"),

@@ -33,6 +33,7 @@ def test_what_init_writes_runs_unchanged(project, kind):
     if kind == "fastapi":
         subprocess.run([VAGGA.with_name("uv"), "lock"], cwd=project.root, check=True)
     manor("init")
+    assert ("read_only" in (project.root / "compose.yaml").read_text()) == (kind in ("node", "flask"))
     compose, port = project.root / "compose.yaml", free_port()
     compose.write_text(re.sub(r"- 80[08]0:", f"- {port}:", compose.read_text()))
     references = re.findall(r"(?:FROM|image:) (\S+)", (project.root / "Dockerfile").read_text() + compose.read_text())

@@ -46,6 +46,7 @@ class Application(Struct, kw_only=True):
         migration: the keys that make a service run its migrations.
         volumes: where each named volume is mounted.
         sqlite_file: the database that the new Dockerfile links into DATA.
+        may_be_read_only: the new Dockerfile's server writes no files of its own, such as a cache.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
     """
 
@@ -65,6 +66,7 @@ class Application(Struct, kw_only=True):
     migration: Data = {}
     volumes: dict[str, str] = {}
     sqlite_file: str | None = None
+    may_be_read_only: bool = False
     notes: list[Finding] = []
     dockerfile_notes: list[Finding] = []
 

@@ -157,11 +157,15 @@ def has_database_driver(application: Application) -> bool:
     return any(application.dependencies & server.drivers.keys() for server in SERVERS if server.passwords)
 
 
+def uses_sqlite(application: Application) -> bool:
+    return bool(application.dependencies & _SQLITE_DRIVERS) or any(search(application.sources, _SQLITE_USE))
+
+
 def place_sqlite(application: Application, variables: Mapping[str, Variable]) -> dict[str, str]:
     """Give an SQLite database a volume, and return the variables that lead there."""
-    at, match = next(search(application.sources, _SQLITE_USE), (None, None))
-    if at is None and not application.dependencies & _SQLITE_DRIVERS:
+    if not uses_sqlite(application):
         return {}
+    at, match = next(search(application.sources, _SQLITE_USE), (None, None))
     values = {}
     if not application.sqlite_file:
         scheme = "file:" if "@prisma/client" in application.dependencies else ""
@@ -174,7 +178,7 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
     if application.dockerfile and (values or application.sqlite_file):
         application.volumes["data"] = DATA
         return values
-    message = "could not tell how to put the SQLite file into a volume, so each deployment would lose it"
+    message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
     application.note(message, "mount a volume in compose.yaml, and store the file there", at)
     return {}
 

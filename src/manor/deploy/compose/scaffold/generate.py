@@ -17,7 +17,13 @@ from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.parser.dotenv import parse_env
 from manor.deploy.compose.parser.model import Data, Diagnostics
 from manor.deploy.compose.scaffold.application import PORT, Application, read_text, search
-from manor.deploy.compose.scaffold.databases import Server, connection_values, find_connections, place_sqlite
+from manor.deploy.compose.scaffold.databases import (
+    Server,
+    connection_values,
+    find_connections,
+    place_sqlite,
+    uses_sqlite,
+)
 from manor.deploy.compose.scaffold.go import detect_go
 from manor.deploy.compose.scaffold.health import TIMING, health_check
 from manor.deploy.compose.scaffold.ignore_files import ignore_lines
@@ -27,14 +33,14 @@ from manor.deploy.compose.scaffold.python import detect_python
 from manor.deploy.compose.scaffold.settings import Settings, choose_settings, format_env_file, new_secret
 from manor.deploy.compose.scaffold.sites import detect_static_site
 from manor.deploy.compose.scaffold.variables import find_variables
-from manor.deploy.compose.scaffold.written_files import note_other_writes
+from manor.deploy.compose.scaffold.written_files import guard_other_writes
 from manor.deploy.compose.yaml_output import dump
 from manor.vagga.inputs.applications import source_files
 from manor.vagga.inputs.file_digests import ProjectFiles
 
 COMPOSE_FILE: Final = "compose.yaml"
 _HEADER: Final = "# `manor up` or `docker compose up` runs this on your machine, and `manor deploy` on the cluster.\n"
-_VOLUMES_COMMENT: Final = "# A deployment deletes the files that `web` writes outside its `volumes`.\n"
+_VOLUMES_COMMENT: Final = "# Files that `web` writes need one of its `volumes` to outlast a deployment.\n"
 _QUEUES: Final = {"celery", "rq", "dramatiq", "huey", "arq", "bull", "bullmq", "github.com/hibiken/asynq"}
 
 
@@ -75,7 +81,9 @@ def generate(root: Path) -> Scaffold:
     env_files |= {"web.env": settings} if format_env_file(settings) else {}
     _review_migration(application, has_database="db.env" in env_files or "data" in application.volumes)
     _note_other_programs(root, application)
-    note_other_writes(application)
+    is_unplaced = "db.env" not in env_files and uses_sqlite(application) and "data" not in application.volumes
+    guard_other_writes(application, has_unplaced_database=is_unplaced)
+    _note_written_secrets(application)
 
     is_new = application.dockerfile and not (root / "Dockerfile").is_file()
     files = {"Dockerfile": "\n".join([*application.dockerfile, ""])} if is_new else {}
@@ -135,8 +143,16 @@ def _review_migration(application: Application, *, has_database: bool) -> None:
         application.note(message, "add the database, and name the command in `x-manor.before-deploy`")
         application.migration = {}
     elif has_database and not application.migration and application.dockerfile:
-        remedy = "if the application does not create its own tables, name one in `x-manor.before-deploy`"
+        remedy = "if the application does not create its own tables, create them once with `manor run web COMMAND`"
         application.note("found no command that migrates the database", remedy)
+
+
+def _note_written_secrets(application: Application) -> None:
+    sources = {path: text for path, text in application.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
+    pattern = r"""\b(?:SECRET_KEY["'\]]*|secret_key) *= *b?["']|\bsession\(\{[^}]{0,200}\bsecret: *["']"""
+    for at, _ in search(sources, pattern):
+        message = "the secret key is in the source, so git and the image have it"
+        application.note(message, "read it from a variable, and set that in web.env", at)
 
 
 def _note_other_programs(root: Path, application: Application) -> None:

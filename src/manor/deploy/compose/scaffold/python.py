@@ -56,6 +56,7 @@ def detect_python(files: ProjectFiles) -> Application | None:
         directory=directory,
         sources=read_sources(files.root, directory, ".py"),
         client="python",
+        may_be_read_only=True,
         # Without this, gunicorn and uvicorn ignore the ingress's X-Forwarded-Proto, and Django rejects forms.
         environment={"FORWARDED_ALLOW_IPS": "*"},
     )
@@ -236,12 +237,12 @@ def _serve_django(application: Application, server: list[str]) -> list[str]:
     settings = {path: text for path, text in application.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
     for pattern, problem in {
         r"^DEBUG *= *True": "DEBUG is on, which shows visitors the source and settings",
-        r"""^SECRET_KEY *= *["']""": "SECRET_KEY is in the source, so git and the image have it",
         r"^ALLOWED_HOSTS *= *\[(?![^\]]*[*(])": "Django refuses requests for other domains than these",
     }.items():
         for at, _ in search(settings, pattern):
             application.note(problem, "read it from a variable, and set that in web.env", at)
     if "whitenoise" in application.dependencies and any(search(settings, r"^STATIC_ROOT *=")):
+        application.may_be_read_only = False
         # The settings may need variables that a build lacks, and this keeps COPY the last step.
         return ["sh", "-c", f"python manage.py collectstatic --noinput && exec {shlex.join(server)}"]
     for at, _ in search(settings, r"django\.contrib\.staticfiles[\"']"):

@@ -21,11 +21,15 @@ _SQLITE_FILE: Final = (
     rf"""(?:\bDatabase(?:Sync)?\(|sqlite3?\.(?:connect|Open)\(|\.Open\("sqlite3?", *)\s*["'`]{_RELATIVE}["'`]"""
 )
 _SQLITE_URL: Final = rf"""(?:= *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{_RELATIVE}["']"""
-_WRITE: Final = (
-    r"\b(?:request\.files|UploadFile|multer|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile|lowdb)\b"
-    r"|\b(?:(?:write|append)File(?:Sync)?|createWriteStream|write_text|write_bytes|shelve\.open|TinyDB)\("
-    r"""|\bos\.(?:Create|WriteFile|OpenFile)\(|\bopen\(.*, *(?:mode *= *)?["'][wax][bt+]*["']"""
+_UPLOAD: Final = (
+    r"\b(?:request\.files|UploadFile|multer|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile)\b"
 )
+_WRITE: Final = (
+    r"\b(?:(?:write|append)File(?:Sync)?|createWriteStream|write_text|write_bytes|shelve\.open|TinyDB)\(|\blowdb\b"
+    r"""|\bos\.(?:Create|WriteFile|OpenFile)\(|\bopen\(.*, *(?:mode *= *)?["'][wax][bt+]*["']"""
+    r"|\b(?:b?bolt|badger|leveldb|pebble)\.Open"
+)
+_PLACES_MAX: Final = 10
 
 
 def keep_written_files(application: Application, root: Path, workdir: str) -> list[str]:
@@ -34,16 +38,21 @@ def keep_written_files(application: Application, root: Path, workdir: str) -> li
     uploads = _find_paths(application, patterns)
     for number, path in enumerate(uploads, 1):
         application.volumes[f"uploads{number if number > 1 else ''}"] = f"{workdir}/{path}"
+    tracked = tracked_files(root / application.directory)
+    for file in tracked:
+        if file.startswith(tuple(f"{path}/" for path in uploads)) and not posixpath.basename(file).startswith("."):
+            message = "this is in the volume for uploads, so only the first deployment delivers it"
+            application.note(message, "move committed files out of that directory", file)
+            break
     lines = [f"RUN mkdir -p {shlex.join(uploads)} && chown 1000:1000 {shlex.join(uploads)}"] if uploads else []
 
     # Beside a server, such a URL is for development. Flask-SQLAlchemy's directory depends on its version.
     is_url_certain = not has_database_driver(application) and "flask-sqlalchemy" not in application.dependencies
     patterns = [_SQLITE_FILE, *[_SQLITE_URL] * is_url_certain]
     databases = _find_paths(application, patterns)
-    if len(databases) == 1 and "." in databases[0]:
-        # A committed database is a part of the code.
-        is_committed = databases[0] in tracked_files(root / application.directory)
-        lines += [] if is_committed else [link_sqlite_file(application, databases[0])]
+    # A committed database is a part of the code.
+    if len(databases) == 1 and "." in databases[0] and databases[0] not in tracked:
+        lines.append(link_sqlite_file(application, databases[0]))
     return lines
 
 
@@ -61,9 +70,15 @@ def link_sqlite_file(application: Application, path: str) -> str:
     return f"RUN {prepare}ln -s {DATA}/{name} {path}"
 
 
-def note_other_writes(application: Application) -> None:
-    """Name a place where the source writes files, unless a directory has got a volume."""
-    at, _ = next(search(application.sources, _WRITE), (None, None))
-    if at is not None and not application.volumes.keys() - {"data"}:
-        message = "could not tell where this writes files, and a deployment deletes those outside volumes"
-        application.note(message, "if they must last, mount a volume there in compose.yaml", at)
+def guard_other_writes(application: Application, *, has_unplaced_database: bool) -> None:
+    """Name the places where the source writes other files, and make such a write fail instead of getting lost."""
+    has_uploads = bool(application.volumes.keys() - {"data"})
+    pattern = _WRITE if has_uploads else f"{_WRITE}|{_UPLOAD}"
+    places = list(dict.fromkeys(at for at, _ in search(application.sources, pattern)))
+    is_guarded = bool(places or has_unplaced_database) and application.may_be_read_only
+    if is_guarded:
+        application.service |= {"read_only": True, "tmpfs": ["/tmp"]}
+    effect = "`read_only` refuses" if is_guarded else "a deployment deletes"
+    for at in places[:_PLACES_MAX]:
+        message = f"could not tell where this writes files, and {effect} those outside volumes"
+        application.note(message, "if that place has no volume in compose.yaml yet, mount one", at)
