@@ -100,12 +100,21 @@ def test_it_arrives_whole_and_the_remote_shell_runs_outside_of_the_id_map(folder
     assert id_map == Path("/proc/self/uid_map").read_text()
 
 
+def test_a_layer_that_the_user_can_read_needs_no_namespace(folder: Path, monkeypatch) -> None:
+    root = make_image(folder / "roots/layer.1a2b3c4d")
+    (root / ".manor-layer").write_text("manor-layer 1\n")
+    monkeypatch.setattr(subprocess, "Popen", None)
+    with open_id_map(find_source(root), "ssh") as inside:
+        owners = {path: one.uid for path, one in inside.read()[0].attributes.items()}
+    assert (owners[b"www"], owners[b"private"]) == (33, 0)
+
+
 def deliver(root: Path, shell: Path, node: Path) -> None:
     """What `manor push` does with one node, which here is a directory of the same user."""
     receiver = Receiver({"site": Place(node / "images")}.get, node / "state")
     source = find_source(root)
     with open_id_map(source, str(shell)) as inside:
-        manifest, set_id = inside.read(source.root)
+        manifest, set_id = inside.read()
         open_object = object_opener(source.root, manifest, inside)  # as for an upload through the API
         assert all(hash_file(open_object(name)) == entry.hash for name, entry in manifest.objects.items())
         begun = msgspec.convert(receiver.begin("site", "deploy", manifest.text), BegunDelivery)

@@ -1,12 +1,11 @@
 """Read a rootless-built image from inside a user namespace with its id map.
 
-Such an image's files belong to subordinate ids, so the manifest builder and rsync must run in the namespace. ssh must
-not: it would consider itself root and use root's keys. rsync's remote shell is therefore the `outside` helper, which
-passes its arguments and standard descriptors over a socket to the pushing process, where the real ssh starts.
+Such an image's files belong to subordinate ids, so the private ones are read in the namespace, where rsync runs too.
+ssh must not: it would consider itself root and use root's keys. rsync's remote shell is therefore the `outside` helper,
+which passes its arguments and standard descriptors over a socket to the pushing process, where the real ssh starts.
 
     python -m manor.image_delivery.id_mapped make                     hold a new namespace, and serve requests on stdin
     python -m manor.image_delivery.id_mapped enter FD COMMAND...      execute COMMAND in the namespace of FD
-    python -m manor.image_delivery.id_mapped read ROOT                print the number of set-id files and the manifest
     python -m manor.image_delivery.id_mapped outside SOCKET ARG...    run the remote shell outside the namespace
 """
 
@@ -21,13 +20,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from manor.config.errors import ManorError
 from manor.host.kernel import namespaces
 from manor.host.kernel.id_map import apply_maps
+from manor.image_delivery.attributes import uses_attributes
 from manor.image_delivery.manifest import Manifest, build, parse
 from manor.image_delivery.scratch import scratch_directory
 from manor.image_delivery.source import Source
@@ -39,23 +38,28 @@ ARGUMENT_BYTES_MAX: Final = 128 * 1024
 _SELF: Final = (sys.executable, "-m", "manor.image_delivery.id_mapped")
 
 
-@dataclass(frozen=True, slots=True)
+class _Namespace(NamedTuple):
+    descriptor: int
+    holder: socket.socket  # to the process that made it
+
+
 class IdMapped:
-    """An open user namespace, and the socket that starts remote shells outside it."""
+    """Reads one image. Its namespace is made on first use, because that takes longer than to send a small layer."""
 
-    namespace: int  # a descriptor
-    socket_path: Path
-    holder: socket.socket | None = None  # to the process that made the namespace; saves starting others
-    _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)
+    def __init__(self, source: Source, remote_shell: str, cleanup: contextlib.ExitStack) -> None:
+        self._source, self._remote_shell, self._cleanup = source, remote_shell, cleanup
+        self._made: _Namespace | None = None
+        self._lock = threading.RLock()
 
-    def read(self, root: Path) -> tuple[Manifest, int]:
+    def read(self) -> tuple[Manifest, int]:
         """As `manifest.build`."""
+        source = self._source
+        # From outside, a private config may hide that owners matter.
+        if uses_attributes(source.root):
+            with contextlib.suppress(PermissionError):
+                return build(source.root, uid_map=source.uid_map, gid_map=source.gid_map)
         with open(os.memfd_create("manifest"), "rb") as output, open(os.memfd_create("errors"), "rb") as errors:
-            if self.holder is None:
-                words, fds = self.command([*_SELF, "read", os.fspath(root)]), (self.namespace,)
-                status = subprocess.call(words, stdout=output, stderr=errors, pass_fds=fds, timeout=READ_WITHIN_S)
-            else:
-                status, _ = self._request(b"read " + os.fsencode(root), [output.fileno(), errors.fileno()])
+            status, _ = self._request(b"read " + os.fsencode(source.root), [output.fileno(), errors.fileno()])
             if status != 0:
                 errors.seek(0)
                 text = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
@@ -73,46 +77,60 @@ class IdMapped:
             raise OSError(number, os.strerror(number), path)
         return descriptors[0]
 
-    def _request(self, message: bytes, descriptors: list[int]) -> tuple[int, list[int]]:
-        assert self.holder is not None
+    def _namespace(self) -> _Namespace:
         with self._lock:
-            socket.send_fds(self.holder, [message], descriptors)
-            status, received, _flags, _address = socket.recv_fds(self.holder, 16, 1)
+            self._made = self._made or self._cleanup.enter_context(_make_namespace(self._source))
+            return self._made
+
+    def _request(self, message: bytes, descriptors: list[int]) -> tuple[int, list[int]]:
+        with self._lock:
+            holder = self._namespace().holder
+            socket.send_fds(holder, [message], descriptors)
+            status, received, _flags, _address = socket.recv_fds(holder, 16, 1)
         if not status:
             raise DeliveryError("the process that reads the image in its user namespace has exited; try again")
         return int(status), received
+
+    @property
+    def namespace(self) -> int:
+        """The descriptor of the namespace."""
+        return self._namespace().descriptor
 
     def command(self, words: Sequence[str]) -> list[str]:
         """Wrap a command to run in the namespace. It must inherit the `namespace` descriptor."""
         return [*_SELF, "enter", str(self.namespace), *words]
 
-    @property
-    def remote_shell(self) -> str:
-        """The `--rsh` for an rsync in the namespace."""
-        return shlex.join([*_SELF, "outside", os.fspath(self.socket_path)])
+    def serve_remote_shell(self) -> str:
+        """Return the `--rsh` for an rsync in the namespace."""
+        with self._lock:
+            path = self._cleanup.enter_context(_serving(self._remote_shell))
+        return shlex.join([*_SELF, "outside", os.fspath(path)])
 
 
 @contextlib.contextmanager
 def open_id_map(source: Source, remote_shell: str) -> Iterator[IdMapped]:
-    """Create an image's user namespace and serve its remote shells. Raises DeliveryError."""
-    with (
-        _make_namespace(source) as (namespace, holder),
-        scratch_directory() as directory,
-        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening,
-    ):
+    """Yield an image's reader, whose methods raise DeliveryError."""
+    with contextlib.ExitStack() as cleanup:
+        yield IdMapped(source, remote_shell, cleanup)
+
+
+@contextlib.contextmanager
+def _serving(remote_shell: str) -> Iterator[Path]:
+    """Yield a socket that starts remote shells outside the namespace."""
+    with scratch_directory() as directory, socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening:
         path = directory / "remote-shell"
         listening.bind(os.fspath(path))
         listening.listen(64)
         threading.Thread(target=_serve, args=(listening, remote_shell), daemon=True).start()
         try:
-            yield IdMapped(namespace, path, holder)
+            yield path
         finally:
             with contextlib.suppress(OSError):
                 listening.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
 
 
 @contextlib.contextmanager
-def _make_namespace(source: Source) -> Iterator[tuple[int, socket.socket]]:
+def _make_namespace(source: Source) -> Iterator[_Namespace]:
     assert source.uid_map is not None and source.gid_map is not None
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, contextlib.ExitStack() as stack:
@@ -130,7 +148,7 @@ def _make_namespace(source: Source) -> Iterator[tuple[int, socket.socket]]:
             raise DeliveryError(f"{source.root}: cannot be read inside its id map: {reason}") from error
         stack.callback(os.close, namespace)
         ours.settimeout(READ_WITHIN_S)
-        yield namespace, ours
+        yield _Namespace(namespace, ours)
 
 
 def _serve(listening: socket.socket, remote_shell: str) -> None:
@@ -201,7 +219,7 @@ def _serve_request(parent: socket.socket) -> bool:
 def _enter(namespace: str, words: Sequence[str]) -> int:
     descriptor = int(namespace)
     namespaces.enter(descriptor, namespaces.NEWUSER)
-    os.set_inheritable(descriptor, words[: len(_SELF)] == list(_SELF))
+    os.set_inheritable(descriptor, False)
     os.execvp(words[0], list(words))
 
 
@@ -234,8 +252,6 @@ def main(argv: Sequence[str]) -> int:
         return _make()
     if role == "enter":
         return _enter(rest[0], rest[1:])
-    if role == "read":
-        return _read(rest[0])
     assert role == "outside", role
     return _outside(rest[0], rest[1:])
 

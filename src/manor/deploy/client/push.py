@@ -90,7 +90,7 @@ def open_push(options: Options, agent: Client, display: Display) -> Iterator[Pus
         if inside is None:
             manifest, set_id = build(source.root, uid_map=source.uid_map, gid_map=source.gid_map)
         else:
-            manifest, set_id = inside.read(source.root)
+            manifest, set_id = inside.read()
         if set_id and not os.path.lexists(source.root / PRIVILEGES_FILE):
             say_once(display, f"{name}: {set_id} files with set-id bits are delivered without them")
         yield Push(options, agent, display, source, name, manifest, inside, release)
@@ -381,7 +381,7 @@ def send(
             os.symlink(path, os.path.join(os.fsencode(directory), name.encode()))
         words, fds = way.command(directory, address, begun.staging, begun.user), ()
         if inside is not None:
-            words = inside.command(way.by_shell(words, inside.remote_shell))
+            words = inside.command(way.by_shell(words, inside.serve_remote_shell()))
             fds = (inside.namespace,)  # type: ignore[assignment]
         rsync.run(words, on_percent=on_percent, pass_fds=fds)
 
