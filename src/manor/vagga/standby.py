@@ -73,6 +73,7 @@ def run_in_standby(directory: os.PathLike[str], arguments: Sequence[str]) -> sub
     assert process.stdin is not None
     with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # its stderr says why it has exited
         json.dump([os.fspath(directory), dict(os.environ), list(arguments)], pipe)
+    process.stdin = None  # `communicate` would flush it
     return process
 
 

@@ -172,10 +172,7 @@ def running_build(
         _show_ready(display, output)
         return
     arguments.insert(arguments.index("_build") + 1, f"--stamp={request}")
-    process = run_in_standby(directory, arguments) or subprocess.Popen(
-        [_vagga(), *arguments], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE, text=True, errors="replace",
-    )  # fmt: skip
+    process = _start_vagga(directory, arguments)
 
     def relay() -> None:
         assert process.stderr is not None
@@ -219,9 +216,17 @@ def is_up_to_date(directory: Path, file: Path, container: str) -> bool:
 
 def find_source_digests(directory: Path, file: Path, containers: Sequence[str]) -> dict[str, str]:
     """Return the `source_digest` that a build would give each container. Empty after an error; a build reports it."""
-    command = [_vagga(), "--file", str(file), "_build", "--layered", "--source-digests", *containers]
-    result = subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    return {} if result.returncode else dict(zip(containers, result.stdout.splitlines(), strict=True))
+    arguments = ["--file", str(file), "_build", "--layered", "--source-digests", *containers]
+    with _start_vagga(directory, arguments) as process:
+        output, _ = process.communicate()
+    return {} if process.returncode else dict(zip(containers, output.splitlines(), strict=True))
+
+
+def _start_vagga(directory: Path, arguments: Sequence[str]) -> subprocess.Popen[str]:
+    return run_in_standby(directory, arguments) or subprocess.Popen(
+        [_vagga(), *arguments], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE, text=True, errors="replace",
+    )  # fmt: skip
 
 
 def _vagga() -> str:
