@@ -70,6 +70,11 @@ class Application(Struct, kw_only=True):
     notes: list[Finding] = []
     dockerfile_notes: list[Finding] = []
 
+    @property
+    def production_sources(self) -> Sources:
+        """The sources without the settings for development."""
+        return {path: text for path, text in self.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
+
     def note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.notes.append(Finding(Severity.WARNING, message, at, remedy))
 

@@ -148,9 +148,8 @@ def _review_migration(application: Application, *, has_database: bool) -> None:
 
 
 def _note_written_secrets(application: Application) -> None:
-    sources = {path: text for path, text in application.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
     pattern = r"""\b(?:SECRET_KEY["'\]]*|secret_key) *= *b?["']|\bsession\(\{[^}]{0,200}\bsecret: *["']"""
-    for at, _ in search(sources, pattern):
+    for at, _ in search(application.production_sources, pattern):
         message = "the secret key is in the source, so git and the image have it"
         application.note(message, "read it from a variable, and set that in web.env", at)
 

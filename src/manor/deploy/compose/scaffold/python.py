@@ -234,7 +234,7 @@ def _keep_django_files(application: Application) -> list[str]:
 
 def _serve_django(application: Application, server: list[str]) -> list[str]:
     """Return the start command, and note the settings that are fixed at their values for development."""
-    settings = {path: text for path, text in application.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
+    settings = application.production_sources
     for pattern, problem in {
         r"^DEBUG *= *True": "DEBUG is on, which shows visitors the source and settings",
         r"^ALLOWED_HOSTS *= *\[(?![^\]]*[*(])": "Django refuses requests for other domains than these",
