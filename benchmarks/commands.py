@@ -66,7 +66,9 @@ def compose_file(image: str, scale: int, release: int) -> str:
     serve = "trap exit TERM; busybox httpd -p 80; while :; do busybox sleep 1000 & wait; done"
     fill = f"busybox mkdir -p /files; for n in $$(busybox seq {FILES * scale}); do echo $$n > /files/$$n; done"
     common = f"image: '{image}', expose: [80], restart: always"
-    web = f"busybox --install -s /bin; {fill}; busybox seq {LOG_LINES * scale}; {serve}"
+    # manor also shows the output of earlier releases, which Docker deletes.
+    lines_logged = LOG_LINES * scale if release == 0 else 0
+    web = f"busybox --install -s /bin; {fill}; busybox seq {lines_logged}; {serve}"
     others = range(1, SERVICES * scale)
     lines = [
         "name: app\nservices:",
@@ -90,7 +92,7 @@ def run(size: Size) -> Iterable[Row]:
         peer.load(project)
         small: dict[str, float] = {}
         for scale in scales:
-            for release in range(RELEASES * scale):
+            for release in reversed(range(RELEASES * scale)):
                 (project / "compose.yaml").write_text(compose_file("oci:images/busybox", scale, release))
                 user.manor(project, "deploy")
             (peer.directory(project) / "compose.yaml").write_text(compose_file("busybox", scale, 0))
