@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
 DOCKERFILE = """\
 FROM oci:base AS build
-RUN mkdir /app && cat /proc/sys/kernel/random/uuid > /app/id
+RUN mkdir /app && cat /proc/sys/kernel/random/uuid > /app/id && busybox tail -c 6000000 /ballast > /app/vendor
 COPY page /app/
 FROM oci:base
 COPY --from=build /app /app
@@ -54,18 +54,22 @@ def project(user):
     return project
 
 
-def test_another_project_uploads_no_layer_that_the_node_has(user, project):
+@pytest.mark.parametrize("page", ["1\n", "edited\n"])
+def test_another_project_uploads_nothing_large_that_the_node_has(user, project, tmp_path, page):
     def received_bytes():
         counters = subprocess.check_output([*user.cluster.ssh, user.cluster.names[0], "cat /proc/net/dev"], text=True)
         return sum(int(line.split()[1]) for line in counters.splitlines()[2:] if line.split()[0] != "lo:")
 
-    before = received_bytes()
-    user.manor(project, "deploy", "-p", "staging", "--yes")
+    clone = shutil.copytree(project, tmp_path / "clone")
+    (clone / "page").write_text(page)
+    name, before = f"staging-{len(page)}", received_bytes()
+    user.manor(clone, "deploy", "-p", name, "--yes")
     assert received_bytes() - before < 4 << 20
-    assert (
-        user.manor(project, "exec", "-p", "staging", "web", "busybox", "wc", "-c", "/ballast").split()[0] == "8388608"
+    sizes = user.manor(
+        clone, "exec", "-p", name, "web", "busybox", "stat", "-c%s", "/ballast", "/app/vendor", "/app/page"
     )
-    user.manor(project, "down", "-p", "staging", "--yes")
+    assert sizes.split() == ["8388608", "6000000", str(len(page))]
+    user.manor(clone, "down", "-p", name, "--yes")
 
 
 @pytest.mark.parametrize("edited", [None, "compose.yaml", ".env", "page", "settings"], ids=str)
