@@ -89,7 +89,7 @@ FASTAPI = {
         def health(): return True
     """,
 }
-FLASK = shapes.MONOREPO | {"services/web/notes.py": 'def save(path): open(path, "w")'}
+FLASK = shapes.MONOREPO
 NODE = {
     "package.json": json.dumps({"scripts": {"start": "node main.js"}, "dependencies": {"semver": "7"}}),
     "main.js": """\

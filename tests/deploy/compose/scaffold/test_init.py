@@ -195,7 +195,8 @@ def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
     [
         (server("require('formidable')\nfs.writeFileSync(a, b)"), ["main.js:1", "main.js:2"], True),
         (server("multer({ dest: 'up' })\nfs.writeFileSync(a, b)", "multer"), ["main.js:2"], True),
-        (server("multer({ dest: 'up' })", "multer"), [], False),
+        (server("new Store({ filename })"), [], True),
+        (DJANGO | {"shop/settings.py": "", "shop/models.py": "a = models.FileField()"}, ["shop/models.py:1"], True),
         (server("new Database(file)", "better-sqlite3"), [], True),
         (server("fs.writeFileSync(a, b)", "next"), ["main.js:1"], False),
     ],

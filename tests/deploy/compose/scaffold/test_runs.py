@@ -33,14 +33,15 @@ def test_what_init_writes_runs_unchanged(project, kind):
     if kind == "fastapi":
         subprocess.run([VAGGA.with_name("uv"), "lock"], cwd=project.root, check=True)
     manor("init")
-    assert ("read_only" in (project.root / "compose.yaml").read_text()) == (kind in ("node", "flask"))
+    assert ("read_only" in (project.root / "compose.yaml").read_text()) == (kind not in ("vite", "static"))
     compose, port = project.root / "compose.yaml", free_port()
     compose.write_text(re.sub(r"- 80[08]0:", f"- {port}:", compose.read_text()))
     references = re.findall(r"(?:FROM|image:) (\S+)", (project.root / "Dockerfile").read_text() + compose.read_text())
     with docker_hub(project.home) as address:
         publish(project.home, address, references)
         try:
-            assert not re.search("(?m)^(manor up: )?(hazard|warning): ", manor("up", "--wait"))
+            findings = re.findall("(?m)^(?:manor up: )?(?:hazard|warning): .*", manor("up", "--wait"))
+            assert [line for line in findings if "`read_only`" not in line] == []
             assert b"hello" in urllib.request.urlopen(f"http://127.0.0.1:{port}/").read()
             for path in (".env", "compose.yaml", "Dockerfile") if kind == "static" else ():
                 with pytest.raises(urllib.error.HTTPError, match="404"):

@@ -18,6 +18,7 @@ from manor.vagga.inputs.applications import source_files
 
 PORT: Final = 8000
 DATA: Final = "/data"
+MOVE_TO_DATA: Final = f"have the code write below {DATA}, and mount the volume `data:{DATA}` in compose.yaml"
 _SOURCE_DEPTH: Final = 8
 _SOURCE_BYTES_MAX: Final = 256 * 1024
 _NOT_SERVED: Final = re.compile(
@@ -46,7 +47,7 @@ class Application(Struct, kw_only=True):
         migration: the keys that make a service run its migrations.
         volumes: where each named volume is mounted.
         sqlite_file: the database that the new Dockerfile links into DATA.
-        may_be_read_only: the new Dockerfile's server writes no files of its own, such as a cache.
+        scratch: the directories besides /tmp in which the server itself writes, or None if that is unknown.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
     """
 
@@ -66,7 +67,7 @@ class Application(Struct, kw_only=True):
     migration: Data = {}
     volumes: dict[str, str] = {}
     sqlite_file: str | None = None
-    may_be_read_only: bool = False
+    scratch: list[str] | None = None
     notes: list[Finding] = []
     dockerfile_notes: list[Finding] = []
 

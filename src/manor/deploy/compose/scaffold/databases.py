@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from manor.deploy.compose.scaffold.application import DATA, Application, search
+from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, Application, search
 from manor.deploy.compose.scaffold.variables import Variable
 
 LOGIN: Final = "app"
@@ -157,15 +157,11 @@ def has_database_driver(application: Application) -> bool:
     return any(application.dependencies & server.drivers.keys() for server in SERVERS if server.passwords)
 
 
-def uses_sqlite(application: Application) -> bool:
-    return bool(application.dependencies & _SQLITE_DRIVERS) or any(search(application.sources, _SQLITE_USE))
-
-
 def place_sqlite(application: Application, variables: Mapping[str, Variable]) -> dict[str, str]:
     """Give an SQLite database a volume, and return the variables that lead there."""
-    if not uses_sqlite(application):
-        return {}
     at, match = next(search(application.sources, _SQLITE_USE), (None, None))
+    if at is None and not application.dependencies & _SQLITE_DRIVERS:
+        return {}
     values = {}
     if not application.sqlite_file:
         scheme = "file:" if "@prisma/client" in application.dependencies else ""
@@ -179,7 +175,7 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
         application.volumes["data"] = DATA
         return values
     message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
-    application.note(message, "mount a volume in compose.yaml, and store the file there", at)
+    application.note(message, MOVE_TO_DATA, at)
     return {}
 
 

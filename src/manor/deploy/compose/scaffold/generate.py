@@ -22,7 +22,6 @@ from manor.deploy.compose.scaffold.databases import (
     connection_values,
     find_connections,
     place_sqlite,
-    uses_sqlite,
 )
 from manor.deploy.compose.scaffold.go import detect_go
 from manor.deploy.compose.scaffold.health import TIMING, health_check
@@ -81,8 +80,7 @@ def generate(root: Path) -> Scaffold:
     env_files |= {"web.env": settings} if format_env_file(settings) else {}
     _review_migration(application, has_database="db.env" in env_files or "data" in application.volumes)
     _note_other_programs(root, application)
-    is_unplaced = "db.env" not in env_files and uses_sqlite(application) and "data" not in application.volumes
-    guard_other_writes(application, has_unplaced_database=is_unplaced)
+    guard_other_writes(application)
     _note_written_secrets(application)
 
     is_new = application.dockerfile and not (root / "Dockerfile").is_file()

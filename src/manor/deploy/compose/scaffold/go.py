@@ -25,7 +25,7 @@ def detect_go(files: ProjectFiles) -> Application | None:
         sources=read_sources(files.root, ".", ".go"),
         dependencies=set(required),
         client="wget",
-        may_be_read_only=True,
+        scratch=[],
     )
     package = f"./{programs[0]}"
     quote(package)

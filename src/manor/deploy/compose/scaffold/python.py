@@ -38,6 +38,7 @@ _MANIFESTS: Final = (
 )  # fmt: skip
 _PIP: Final = "pip install --no-cache-dir"
 _VENV: Final = "ENV VIRTUAL_ENV=/opt/venv PATH=/opt/venv/bin:$PATH"
+_BELOW_BASE: Final = r"""(?:BASE_DIR */ *|os\.path\.join\(BASE_DIR, *)?["']([\w-][\w.-]*)/?["']\)?,? *(?:}|#|$)"""
 
 
 def detect_python(files: ProjectFiles) -> Application | None:
@@ -56,7 +57,7 @@ def detect_python(files: ProjectFiles) -> Application | None:
         directory=directory,
         sources=read_sources(files.root, directory, ".py"),
         client="python",
-        may_be_read_only=True,
+        scratch=[],
         # Without this, gunicorn and uvicorn ignore the ingress's X-Forwarded-Proto, and Django rejects forms.
         environment={"FORWARDED_ALLOW_IPS": "*"},
     )
@@ -217,8 +218,7 @@ def _find_wsgi_application(application: Application, found: PythonApplication) -
 def _keep_django_files(application: Application) -> list[str]:
     """Give uploads a volume, and return the instruction that links an SQLite file into one."""
     inside = os.path.normpath(f"/app/{application.directory}")
-    below_base = r"""(?:BASE_DIR */ *|os\.path\.join\(BASE_DIR, *)?["']([\w-][\w.-]*)/?["']\)?,? *(?:}|#|$)"""
-    for at, match in search(application.sources, rf"^MEDIA_ROOT *= *(?:{below_base})?"):
+    for at, match in search(application.sources, rf"^MEDIA_ROOT *= *(?:{_BELOW_BASE})?"):
         if match[1]:
             application.volumes["media"] = f"{inside}/{match[1]}"
         else:
@@ -227,7 +227,7 @@ def _keep_django_files(application: Application) -> list[str]:
         return []
     if has_database_driver(application) and any(search(application.sources, r"DATABASE_URL|dj_database_url|env\.db")):
         return []
-    for _, match in search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{below_base}"""):
+    for _, match in search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{_BELOW_BASE}"""):
         return [link_sqlite_file(application, match[1])]
     return []
 
@@ -242,7 +242,9 @@ def _serve_django(application: Application, server: list[str]) -> list[str]:
         for at, _ in search(settings, pattern):
             application.note(problem, "read it from a variable, and set that in web.env", at)
     if "whitenoise" in application.dependencies and any(search(settings, r"^STATIC_ROOT *=")):
-        application.may_be_read_only = False
+        names = {match[1] for _, match in search(settings, rf"^STATIC_ROOT *= *(?:{_BELOW_BASE})?")}
+        paths = sorted(os.path.normpath(f"/app/{application.directory}/{name}") for name in names)
+        application.scratch = paths if all(names) else None
         # The settings may need variables that a build lacks, and this keeps COPY the last step.
         return ["sh", "-c", f"python manage.py collectstatic --noinput && exec {shlex.join(server)}"]
     for at, _ in search(settings, r"django\.contrib\.staticfiles[\"']"):

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.deploy.compose.git_files import tracked_files
-from manor.deploy.compose.scaffold.application import DATA, Application, search
+from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, Application, search
 from manor.deploy.compose.scaffold.databases import has_database_driver
 
 # Only a literal that is used as it stands is certain to be relative to the working directory.
@@ -23,9 +23,10 @@ _SQLITE_FILE: Final = (
 _SQLITE_URL: Final = rf"""(?:= *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{_RELATIVE}["']"""
 _UPLOAD: Final = (
     r"\b(?:request\.files|UploadFile|multer|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile)\b"
+    r"|\bmodels\.(?:File|Image)Field\("
 )
 _WRITE: Final = (
-    r"\b(?:(?:write|append)File(?:Sync)?|createWriteStream|write_text|write_bytes|shelve\.open|TinyDB)\(|\blowdb\b"
+    r"\b(?:(?:write|append)File(?:Sync)?|createWriteStream|write_text|write_bytes|shelve\.open|TinyDB)\(|\b(?:low|ne)db\b"
     r"""|\bos\.(?:Create|WriteFile|OpenFile)\(|\bopen\(.*, *(?:mode *= *)?["'][wax][bt+]*["']"""
     r"|\b(?:b?bolt|badger|leveldb|pebble)\.Open"
 )
@@ -70,15 +71,16 @@ def link_sqlite_file(application: Application, path: str) -> str:
     return f"RUN {prepare}ln -s {DATA}/{name} {path}"
 
 
-def guard_other_writes(application: Application, *, has_unplaced_database: bool) -> None:
-    """Name the places where the source writes other files, and make such a write fail instead of getting lost."""
+def guard_other_writes(application: Application) -> None:
+    """Make other writes fail instead of getting lost, since any library may do one. Name those in the source."""
+    if application.scratch is not None:
+        own = (f"{path}:uid=1000,gid=1000" for path in application.scratch)
+        application.service |= {"read_only": True, "tmpfs": ["/tmp", *own]}
     has_uploads = bool(application.volumes.keys() - {"data"})
-    pattern = _WRITE if has_uploads else f"{_WRITE}|{_UPLOAD}"
-    places = list(dict.fromkeys(at for at, _ in search(application.sources, pattern)))
-    is_guarded = bool(places or has_unplaced_database) and application.may_be_read_only
-    if is_guarded:
-        application.service |= {"read_only": True, "tmpfs": ["/tmp"]}
-    effect = "`read_only` refuses" if is_guarded else "a deployment deletes"
-    for at in places[:_PLACES_MAX]:
+    places = dict.fromkeys(
+        at for at, _ in search(application.sources, _WRITE if has_uploads else f"{_WRITE}|{_UPLOAD}")
+    )
+    effect = "a deployment deletes" if application.scratch is None else "`read_only` refuses"
+    for at in list(places)[:_PLACES_MAX]:
         message = f"could not tell where this writes files, and {effect} those outside volumes"
-        application.note(message, "if that place has no volume in compose.yaml yet, mount one", at)
+        application.note(message, f"unless that place has a volume, {MOVE_TO_DATA}", at)
