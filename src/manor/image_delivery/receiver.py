@@ -94,8 +94,10 @@ class Receiver:
         self._ids: dict[Path, tuple[int, str]] = {}  # manifest file -> (mtime, image id)
         self._coming: dict[tuple[str, str, str], _Delivery] = {}  # by sandbox, name and id
 
-    def begin(self, sandbox: str, name: str, text: bytes) -> dict[str, Any]:
+    def begin(self, sandbox: str, name: str, text: bytes, *, can_prove: bool = False) -> dict[str, Any]:
         """Start a delivery: report that the image is present, or which objects to upload where.
+
+        A sender that `can_prove` what it has is offered the objects of another sandbox; see `reuse`.
 
         Raises:
             BadUsage, ImageMalformed: names or manifest; NameTaken: other contents under this name; DiskFailed.
@@ -113,7 +115,7 @@ class Receiver:
             delivery.staging.mkdir(mode=0o700, exist_ok=True)
             os.utime(delivery.staging)  # fails on a read-only disk
             self._write_state(self._state / "coming" / manifest.id, text, durable=False)
-            if delivery.may_offer:
+            if can_prove and delivery.may_offer:
                 delivery.offer, delivery.may_offer = self._find_offer(sandbox, delivery.tree), False
             return {
                 "state": "wanted",
@@ -234,8 +236,10 @@ class Receiver:
     def manifest(self, id: str) -> bytes | None:
         """The manifest of a complete image, by id."""
         check_id(id)
-        files = (path for sandbox, name, _, path in self._complete_images() if self.image_id(sandbox, name) == id)
-        return next(map(Path.read_bytes, files), None)
+        for sandbox, name, path in self._manifests():
+            if self.image_id(sandbox, name) == id and self._holder(sandbox, name):
+                return path.read_bytes()
+        return None
 
     def _find_offer(self, sandbox: str, tree: ImageTree) -> _Offer | None:
         """Compare a delivery with the one image of the other sandboxes that seems to have most of what it lacks."""
@@ -244,23 +248,28 @@ class Receiver:
             return None
         samples = sample_hashes(missing.values())
         most_hits, store, similar = 0.0, Path(), b""
-        for other, _, place, path in self._complete_images():
+        for other, name, path in self._manifests():
+            if other == sandbox or not (place := self._holder(other, name)):
+                continue
             # The image may be deleted meanwhile.
             with contextlib.suppress(FileNotFoundError):
-                text = path.read_bytes() if other != sandbox else b""
+                text = path.read_bytes()
                 hits = math.inf if text == tree.manifest.text else sum(sample in text for sample in samples)
                 if hits > most_hits:
                     most_hits, store, similar = hits, place.image_dir / OBJECTS, text
         objects = find_shared_objects(tree.manifest, parse(similar), missing) if similar else []
         return _Offer(store, objects) if objects else None
 
-    def _complete_images(self) -> Iterator[tuple[str, str, Place, Path]]:
-        """Yield the sandbox, name, place and manifest file of each image."""
+    def _manifests(self) -> Iterator[tuple[str, str, Path]]:
+        """Yield the sandbox, image name and path of each manifest file, also of deleted images."""
         for path in self._state.glob("*/**/*.manifest"):
             sandbox = path.relative_to(self._state).parts[0]
-            name = str(path.relative_to(self._state / sandbox)).removesuffix(".manifest")
-            if (place := self._places(sandbox)) is not None and (place.image_dir / name).is_dir():
-                yield sandbox, name, place, path
+            yield sandbox, str(path.relative_to(self._state / sandbox)).removesuffix(".manifest"), path
+
+    def _holder(self, sandbox: str, name: str) -> Place | None:
+        """Return the sandbox's place, if the image is there."""
+        place = self._places(sandbox)
+        return place if place is not None and (place.image_dir / name).is_dir() else None
 
     def incoming(self, sandbox: str) -> dict[str, float]:
         """Deliveries in progress, each with the fraction of its bytes that has arrived."""

@@ -230,6 +230,29 @@ def test_restart_policies_and_failed_dependencies(project, prepare):
 
 
 @pytest.mark.system
+def test_a_read_only_service_writes_only_to_its_mounts(project, prepare):
+    prepare(
+        project,
+        """\
+        services:
+          open: &open
+            image: oci:image
+            command: [sh, -c, "for d in /bin /data /scratch; do busybox touch $$d/new 2>/dev/null && echo $$d; done"]
+            volumes: ["data:/data"]
+            tmpfs: [/scratch]
+          closed: { <<: *open, read_only: true }
+        volumes: { data: }
+    """,
+    )
+    result = manor(project, "up")
+    assert sorted(" ".join(line.split()) for line in result.stdout.splitlines()) == [
+        *("closed | /data", "closed | /scratch"),
+        *("open | /bin", "open | /data", "open | /scratch"),
+    ], result.stderr
+    assert "warning" not in result.stderr
+
+
+@pytest.mark.system
 def test_mistakes_are_reported_together_before_anything_is_built(project, prepare):
     prepare(
         project,

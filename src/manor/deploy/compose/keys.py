@@ -77,6 +77,7 @@ _SUPPORTED: Final = {
         "as in Docker; `host-gateway` has the node's [open ports](../serve/networks.md#isolation)"
     ),
     "volumes tmpfs shm_size": "see [Volumes](#volumes)",
+    "read_only": "only volumes and tmpfs mounts are writable",
     "scale deploy.mode deploy.replicas": "instance count; `global` is one per node",
     "deploy.placement": (
         "constraints on `node.labels.NAME` and `node.hostname`, spread preferences, `max_replicas_per_node`"
@@ -85,7 +86,6 @@ _SUPPORTED: Final = {
     "deploy.update_config": "`order` is per service; of the other options, the project's most cautious value applies",
 }
 _CLUSTER_ONLY: Final = {
-    "read_only": "only volumes and tmpfs mounts are writable",
     "deploy.resources.limits mem_limit cpus cpu_quota cpu_period cpu_shares pids_limit ulimits": (
         "limits, within those of the sandbox"
     ),

@@ -30,10 +30,8 @@ def exec_in_instance(places: Places, name: str, command: Sequence[str], override
         environ = Path(f"/proc/{main_pid}/environ").read_bytes().split(b"\0")
         uid = Path(f"/proc/{main_pid}").stat().st_uid
         variables = [os.fsdecode(variable) for variable in environ if variable]
-        search = [*overrides.variables, *variables]
-        if not any(variable.startswith("PATH=") for variable in search):
-            search.append(_configured_path(record))
-        found = find_program(Path(f"/proc/{record.init_pid}/root"), command[0], search)
+        search_path = _search_path(record, [*overrides.variables, *variables])
+        found = find_program(Path(f"/proc/{record.init_pid}/root"), command[0], search_path)
         keeps_home = bool(overrides.user) and container_sets_variable(record, "HOME")
         words = overrides.exec_request(record.init_pid, [found, *command[1:]], keeps_home=keeps_home)
         needs_term = os.isatty(0) and not container_sets_variable(record, "TERM")
@@ -45,6 +43,10 @@ def exec_in_instance(places: Places, name: str, command: Sequence[str], override
         raise Fatal(f"{name}: {error.strerror}; it may have just exited") from error
 
 
-def _configured_path(record: Record) -> str:
+def _search_path(record: Record, variables: Sequence[str]) -> str:
+    """Return the first PATH of `variables`, or else that of the container's config."""
+    for variable in variables:
+        if variable.startswith("PATH="):
+            return variable.removeprefix("PATH=")
     config = read_config_of(record)
-    return "PATH=" if config is None else f"PATH={config.environ.get('PATH', '')}"
+    return "" if config is None else config.environ.get("PATH", "")

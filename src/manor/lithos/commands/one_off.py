@@ -94,7 +94,7 @@ def one_off_instance(
     if not words:
         raise Fatal("with an empty --entrypoint, name a program")
     environ = dict(instance.environ) | variables
-    program = find_program(image, words[0], [f"PATH={environ.get('PATH', '')}"], locate)
+    program = find_program(image, words[0], environ.get("PATH", ""), locate)
     return msgspec.structs.replace(
         instance,
         container=msgspec.structs.replace(

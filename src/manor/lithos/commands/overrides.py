@@ -58,11 +58,10 @@ def _may_switch_user(pid: int) -> bool:
     return found is not None and bool(int(found[1], 16) >> CAP_SETUID & 1)
 
 
-def find_program(root: Path, program: str, variables: Sequence[str], locate: Locate = in_one_tree) -> str:
-    """Look up a name without a slash in the first PATH of `variables` and the usual directories. Raises Fatal."""
+def find_program(root: Path, program: str, search_path: str, locate: Locate = in_one_tree) -> str:
+    """Look up a name without a slash in `search_path` and the usual directories. Raises Fatal."""
     if "/" in program:
         return program
-    search_path = next((variable.partition("=")[2] for variable in variables if variable.startswith("PATH=")), "")
     for directory in [*search_path.split(":"), "/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin"]:
         path = f"{directory}/{program}"
         with contextlib.suppress(OSError):

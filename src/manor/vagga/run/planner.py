@@ -58,8 +58,13 @@ class Planner:
         command: Command,
         lower: Sequence[Path] | None = None,
         image_config: RuntimeConfig | None = None,
+        *,
+        read_only: bool = False,
     ) -> None:
-        """`lower` gives layers to use instead of the image, topmost first. `image_config` replaces the image's own."""
+        """`lower` gives layers to use instead of the image, topmost first. `image_config` replaces the image's own.
+
+        With `read_only`, the image's entrypoint does not get its usual writable root.
+        """
         self._images = images
         self._store = images.store
         self._store.create()  # parts of it may have been deleted
@@ -71,7 +76,7 @@ class Planner:
         self._command = command = self._with_image_config(command) if self._runs_entrypoint else command
         self._container = images.project.containers[command.container]
         self._maps = images.maps(command.container)
-        self._writable = command.write_mode == "transient-overlay" or lower is not None
+        self._writable = (command.write_mode == "transient-overlay" and not read_only) or lower is not None
         self._label = command.container
         if lower is None:
             image = _current_image(images, command.container)

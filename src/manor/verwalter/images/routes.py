@@ -88,7 +88,7 @@ class DeliveryApi:
     async def _begin(self, request: Request) -> Any:
         sandbox, name, text = _string_fields(request, "sandbox", "name", "manifest")
         with _as_http_problems():
-            return await self._store.begin(sandbox, name, text.encode("ascii", errors="replace"))
+            return await self._store.begin(sandbox, name, text.encode("ascii", errors="replace"), can_prove=True)
 
     async def _upload(self, request: Request) -> Any:
         sandbox, name, id = (request.parameters[key] for key in ("sandbox", "name", "id"))

@@ -40,8 +40,7 @@ def test_what_init_writes_runs_unchanged(project, kind):
     with docker_hub(project.home) as address:
         publish(project.home, address, references)
         try:
-            findings = re.findall("(?m)^(?:manor up: )?(?:hazard|warning): .*", manor("up", "--wait"))
-            assert [line for line in findings if "`read_only`" not in line] == []
+            assert not re.search("(?m)^(manor up: )?(hazard|warning): ", manor("up", "--wait"))
             assert b"hello" in urllib.request.urlopen(f"http://127.0.0.1:{port}/").read()
             for path in (".env", "compose.yaml", "Dockerfile") if kind == "static" else ():
                 with pytest.raises(urllib.error.HTTPError, match="404"):

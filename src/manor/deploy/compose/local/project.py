@@ -403,7 +403,7 @@ def _plan(
     )
 
     def plan(config: RuntimeConfig) -> CommandPlan:
-        planned = Planner(images, service.name, command, image_config=config).plan()
+        planned = Planner(images, service.name, command, image_config=config, read_only=service.spec.read_only).plan()
         # The image's variables win.
         planned["weakest"] = {"HOSTNAME": _hostname(service), **planned["weakest"]}
         planned["container"].update({"group": "own", "namespaces": ("uts",), "hostname": _hostname(service)})
