@@ -13,7 +13,7 @@ if sys.platform == "win32":
 
 import posix
 
-VERSION = "1.1.0"
+VERSION = "2.0.0"
 
 if sys.platform != "linux":
     from manor.host.kernel.platforms import exit_if_linux_only
