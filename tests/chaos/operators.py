@@ -19,7 +19,7 @@ from manor.host.kernel.files import write_whole
 from tests.chaos.faults import holding
 from tests.chaos.nodes import NotApplicable
 
-COMMAND_WITHIN_S = 900  # only a hang takes so long, although commands have the lowest priority
+COMMAND_WITHIN_S = 300
 NICE = 10  # about a tenth of the usual weight
 BAD_YAML = b"roles: [unclosed\n"
 
