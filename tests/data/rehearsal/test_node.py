@@ -94,6 +94,18 @@ def test_a_deployer_tries_a_migration_on_an_isolated_copy_while_orders_go_on(sho
     await_removal(shop)
 
 
+def test_the_reported_size_leaves_out_the_log_that_is_not_copied(shop):
+    for _ in range(6):
+        shop.sql("select pg_logical_emit_message(true, 'filler', ''), pg_switch_wal()")
+    for _ in range(2):
+        shop.sql("checkpoint")
+    tables_mib = int(shop.sql("select sum(pg_database_size(oid))::bigint >> 20 from pg_database"))
+    assert int(shop.sql("select count(*) from pg_ls_waldir()")) >= 4
+    shop.write_release("")
+    copied_mib = float(re.search(r"- copied (\S+) MiB", shop.manor(*REHEARSE_ONLY))[1])
+    assert tables_mib < copied_mib < tables_mib + 3 * 16  # a segment has 16 MiB
+
+
 def test_the_rule_stops_a_migration_that_fails_only_on_real_data(shop, monkeypatch):
     monkeypatch.setenv("REHEARSE", "true")
     shop.write_release('migrations.AlterUniqueTogether("Order", {("email",)})')

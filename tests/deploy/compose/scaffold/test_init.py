@@ -195,6 +195,8 @@ def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
     [
         (server("require('formidable')\nfs.writeFileSync(a, b)"), ["main.js:1", "main.js:2"], True),
         (server("multer({ dest: 'up' })\nfs.writeFileSync(a, b)", "multer"), ["main.js:2"], True),
+        (server("const multer = require('multer')\nmulter({ dest })\nmulter()", "multer"), ["main.js:2"], True),
+        (server("require('multer').diskStorage(options)", "multer"), ["main.js:1"], True),
         (server("new Store({ filename })"), [], True),
         (DJANGO | {"shop/settings.py": "", "shop/models.py": "a = models.FileField()"}, ["shop/models.py:1"], True),
         (server("new Database(file)", "better-sqlite3"), [], True),
@@ -204,6 +206,23 @@ def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
 def test_a_write_without_a_known_place_fails_instead_of_getting_lost(run, files, places, is_read_only):
     assert re.findall(r"(\S+): could not tell where this writes", run(files)) == places
     assert bool(load()["web"].read_only) == is_read_only
+
+
+@pytest.mark.parametrize(
+    ("source", "target"),
+    [("new Database(join(root, 'shop.db'))", "/data/"), ("open(process.env.DB_PATH || 'shop.db')", "/data/app.db")],
+)
+def test_a_committed_database_can_fill_the_new_volume(run, source, target):
+    write_project(Path.cwd(), {"shop.db": "rows", "unused.db": "rows"})
+    git("add", ".")
+    output = run(server(source, "better-sqlite3"))
+    assert re.findall("`(COPY .*)`", output) == [f'COPY --chown=1000:1000 ["shop.db", "{target}"]']
+    assert is_shipped("shop.db")
+
+
+def test_the_server_of_the_express_generator_is_read(run):
+    run(server("") | {"bin/www": "server.listen(3005)"})
+    assert "EXPOSE 3005" in Path("Dockerfile").read_text()
 
 
 def test_a_python_server_believes_the_ingress_about_https(run):

@@ -42,6 +42,7 @@ def test_what_init_writes_runs_unchanged(project, kind):
         try:
             assert not re.search("(?m)^(manor up: )?(hazard|warning): ", manor("up", "--wait"))
             assert b"hello" in urllib.request.urlopen(f"http://127.0.0.1:{port}/").read()
+            assert "Read-only file system" not in manor("logs", "--local")
             for path in (".env", "compose.yaml", "Dockerfile") if kind == "static" else ():
                 with pytest.raises(urllib.error.HTTPError, match="404"):
                     urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}")

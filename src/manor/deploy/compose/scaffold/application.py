@@ -47,6 +47,7 @@ class Application(Struct, kw_only=True):
         migration: the keys that make a service run its migrations.
         volumes: where each named volume is mounted.
         sqlite_file: the database that the new Dockerfile links into DATA.
+        committed_databases: the SQLite files that the new Dockerfile copies as a part of the code.
         scratch: the directories besides /tmp in which the server itself writes, or None if that is unknown.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
     """
@@ -67,6 +68,7 @@ class Application(Struct, kw_only=True):
     migration: Data = {}
     volumes: dict[str, str] = {}
     sqlite_file: str | None = None
+    committed_databases: list[str] = []
     scratch: list[str] | None = None
     notes: list[Finding] = []
     dockerfile_notes: list[Finding] = []

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, Application, search
+from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, Application, json_form, search
 from manor.deploy.compose.scaffold.variables import Variable
 
 LOGIN: Final = "app"
@@ -170,6 +170,10 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
         values = dict.fromkeys(urls, f"{scheme}{DATA}/app.db")
         paths = (name for name in variables if re.fullmatch(rf"({_SQL}|SQLITE)_(PATH|FILE)", name))
         values |= dict.fromkeys(paths, f"{DATA}/app.db")
+        for file in application.committed_databases:
+            copy = f"COPY --chown=1000:1000 {json_form([file, f'{DATA}/app.db' if values else f'{DATA}/'])}"
+            remedy = f"to start with its rows, end the Dockerfile with `{copy}`"
+            application.note("a new volume would start without this committed database", remedy, file)
     # The user of a project's own image may be unable to write to a new volume.
     if application.dockerfile and (values or application.sqlite_file):
         application.volumes["data"] = DATA

@@ -54,6 +54,8 @@ def detect_node(files: ProjectFiles) -> Application | None:
     scripts = {name: str(script) for name, script in table(manifest, "scripts").items()}
     packages = {*table(manifest, "dependencies"), *table(manifest, "devDependencies")}
     sources = read_sources(files.root, ".", *_SUFFIXES)
+    # Express's generator writes the server without a suffix.
+    sources |= {"bin/www": read_text(files.root / "bin/www")} if files.exists("bin/www") else {}
     start = next((name for name in ("start:prod", "start") if scripts.get(name)), None)
     has_server = start is not None and not re.search(r"\b(vite|react-scripts|serve)\b(?![.:-])", scripts[start])
     if not has_server and "vite" in packages and files.exists("index.html"):

@@ -76,6 +76,8 @@ def detect_python(files: ProjectFiles) -> Application | None:
     if found.framework == "Django":
         links += _keep_django_files(application)
         command = _serve_django(application, command)
+    if server == "gunicorn" and application.scratch is not None:
+        application.scratch.append("/home/app/.gunicorn")  # for its control socket
     application.migration = _find_migration(application, files, found, command[1])
 
     version = _choose_version(application, files, places, manifest)

@@ -22,8 +22,8 @@ _SQLITE_FILE: Final = (
 )
 _SQLITE_URL: Final = rf"""(?:= *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{_RELATIVE}["']"""
 _UPLOAD: Final = (
-    r"\b(?:request\.files|UploadFile|multer|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile)\b"
-    r"|\bmodels\.(?:File|Image)Field\("
+    r"\b(?:request\.files|UploadFile|diskStorage|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile)\b"
+    r"|\bmulter\([^)]*\bdest\b|\bmodels\.(?:File|Image)Field\("
 )
 _WRITE: Final = (
     r"\b(?:(?:write|append)File(?:Sync)?|createWriteStream|write_text|write_bytes|shelve\.open|TinyDB)\(|\b(?:low|ne)db\b"
@@ -51,7 +51,12 @@ def keep_written_files(application: Application, root: Path, workdir: str) -> li
     is_url_certain = not has_database_driver(application) and "flask-sqlalchemy" not in application.dependencies
     patterns = [_SQLITE_FILE, *[_SQLITE_URL] * is_url_certain]
     databases = _find_paths(application, patterns)
-    # A committed database is a part of the code.
+    application.committed_databases = [
+        posixpath.normpath(f"{application.directory}/{file}")
+        for file in tracked
+        if file.endswith((".db", ".sqlite", ".sqlite3"))
+        and any(posixpath.basename(file) in text for text in application.sources.values())
+    ]
     if len(databases) == 1 and "." in databases[0] and databases[0] not in tracked:
         lines.append(link_sqlite_file(application, databases[0]))
     return lines
