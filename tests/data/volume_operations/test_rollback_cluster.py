@@ -57,6 +57,8 @@ def test_a_release_is_rolled_back_with_its_data_and_that_is_undone(tmp_path):
             assert shop.interrupt(PHASES, "rollback", "--with-data", "--yes")
             assert shop.interrupt(PHASES[1:], "rollback", "--with-data", "--yes")
             assert "v1 runs on its data" in shop.manor("rollback", "--with-data", "--yes")
+        repeated = shop.manor(*printed("to go back", rolled_back), status=1)
+        assert re.search("hazard: this undo was done at .* already", repeated)
         assert shop.amounts() == at_v1 | dict.fromkeys(orders_of(third, "1"), 7)
 
         assert open_discarded(shop, tmp_path, rolled_back) == at_v2

@@ -80,6 +80,14 @@ def find_done_undo(pins: Mapping[str, VolumePin], project: str, id: str) -> Kept
     return latest[0] if is_current and all(content.request == _request(id) for content in latest) else None
 
 
+def describe_repetition(pins: Mapping[str, VolumePin], id: str) -> list[str]:
+    """Return a hazard if the same undo was done before, so that it may only have been recalled by mistake."""
+    times = [kept.generation for pin in pins.values() for kept in pin.kept if kept.request == _request(id)]
+    if not times:
+        return []
+    return [f"this undo was done at {format_time(max(times))} already, and would give up the writes since then"]
+
+
 def _request(id: str) -> str:
     return f"undo {id}"
 
@@ -100,12 +108,13 @@ def plan_undo(access: VolumeAccess, project: str, id: str) -> UndoPlan:
     releases = {key: content.migrated_for for key, content in kept.items()}
     operation = Operation(reason="the undoing of a restore", steps=steps, request=_request(id), releases=releases)
     operation, warnings = with_earlier_quietness(operation, first, schedule)
+    hazards = describe_repetition(pins, id)
     if not first.release:
         warnings += migration_warnings(schedule, releases)
-        hazards = migration_hazards(schedule, releases)
+        hazards += migration_hazards(schedule, releases)
         return UndoPlan(operation=operation, kept=kept, warnings=warnings, hazards=hazards)
     release = TargetRelease.fetch(access.connection, first.role, first.release)
-    hazards = describe_later_release(first, release.switch.replaces, fetch_periods(access.agent, first.role))
+    hazards += describe_later_release(first, release.switch.replaces, fetch_periods(access.agent, first.role))
     operation = release.attach_to(operation, "a return")
     return UndoPlan(operation=operation, kept=kept, release=release, warnings=warnings, hazards=hazards)
 
