@@ -209,15 +209,18 @@ def test_a_write_without_a_known_place_fails_instead_of_getting_lost(run, files,
 
 
 @pytest.mark.parametrize(
-    ("source", "target"),
-    [("new Database(join(root, 'shop.db'))", "/data/"), ("open(process.env.DB_PATH || 'shop.db')", "/data/app.db")],
+    ("files", "name", "in_volume"),
+    [
+        (server("new Database(join(root, 'db.sqlite'))", "better-sqlite3"), "db.sqlite", "db.sqlite"),
+        (server("open(process.env.DB_PATH || 'db.db')", "better-sqlite3"), "db.db", "app.db"),
+        (DJANGO, "db.sqlite3", "db.sqlite3"),
+    ],
 )
-def test_a_committed_database_can_fill_the_new_volume(run, source, target):
-    write_project(Path.cwd(), {"shop.db": "rows", "unused.db": "rows"})
+def test_a_committed_database_can_fill_the_new_volume(run, files, name, in_volume):
+    write_project(Path.cwd(), {name: "rows", "unused.db": "rows"})
     git("add", ".")
-    output = run(server(source, "better-sqlite3"))
-    assert re.findall("`(COPY .*)`", output) == [f'COPY --chown=1000:1000 ["shop.db", "{target}"]']
-    assert is_shipped("shop.db")
+    assert re.findall("`(COPY .*)`", run(files)) == [f'COPY --chown=1000:1000 ["first-db.db", "/data/{in_volume}"]']
+    assert is_shipped("first-db.db")
 
 
 def test_the_server_of_the_express_generator_is_read(run):

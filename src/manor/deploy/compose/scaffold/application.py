@@ -47,7 +47,7 @@ class Application(Struct, kw_only=True):
         migration: the keys that make a service run its migrations.
         volumes: where each named volume is mounted.
         sqlite_file: the database that the new Dockerfile links into DATA.
-        committed_databases: the SQLite files that the new Dockerfile copies as a part of the code.
+        committed_databases: the SQLite files in git that the source names.
         scratch: the directories besides /tmp in which the server itself writes, or None if that is unknown.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
     """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from pathlib import PurePosixPath
 from typing import Final
 
 from msgspec import Struct
@@ -170,10 +171,7 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
         values = dict.fromkeys(urls, f"{scheme}{DATA}/app.db")
         paths = (name for name in variables if re.fullmatch(rf"({_SQL}|SQLITE)_(PATH|FILE)", name))
         values |= dict.fromkeys(paths, f"{DATA}/app.db")
-        for file in application.committed_databases:
-            copy = f"COPY --chown=1000:1000 {json_form([file, f'{DATA}/app.db' if values else f'{DATA}/'])}"
-            remedy = f"to start with its rows, end the Dockerfile with `{copy}`"
-            application.note("a new volume would start without this committed database", remedy, file)
+    _note_committed_databases(application, "app.db" if values else None)
     # The user of a project's own image may be unable to write to a new volume.
     if application.dockerfile and (values or application.sqlite_file):
         application.volumes["data"] = DATA
@@ -181,6 +179,16 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
     message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
     application.note(message, MOVE_TO_DATA, at)
     return {}
+
+
+def _note_committed_databases(application: Application, name_in_volume: str | None) -> None:
+    """Say how to fill the new volume. That is not done unasked, since the rows may be a developer's test accounts."""
+    for file in map(PurePosixPath, application.committed_databases):
+        if application.sqlite_file in (None, file.name):
+            seed = f"first-{file.stem}.db"  # .dockerignore may have the file's own name
+            copy = f"COPY --chown=1000:1000 {json_form([seed, f'{DATA}/{name_in_volume or file.name}'])}"
+            remedy = f"to start with its rows, copy it to {seed}, and end the Dockerfile with `{copy}`"
+            application.note("a new volume would start without this committed database", remedy, str(file))
 
 
 def _find_parts(prefixes: str, variables: Mapping[str, Variable]) -> dict[str, str]:

@@ -85,7 +85,6 @@ def guard_other_writes(application: Application) -> None:
     places = dict.fromkeys(
         at for at, _ in search(application.sources, _WRITE if has_uploads else f"{_WRITE}|{_UPLOAD}")
     )
-    effect = "a deployment deletes" if application.scratch is None else "`read_only` refuses"
     for at in list(places)[:_PLACES_MAX]:
-        message = f"could not tell where this writes files, and {effect} those outside volumes"
+        message = "could not tell where this writes files, and only those in a volume last"
         application.note(message, f"unless that place has a volume, {MOVE_TO_DATA}", at)
