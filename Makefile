@@ -54,7 +54,7 @@ nightly-status: venv
 
 test-slow:
 	@scripts/setup demo test slow
-	$(PYTEST) --stage=$@ -n 3 --whole-files $(ARGS)
+	$(PYTEST) --stage=$@ -n 2 --whole-files $(ARGS)
 
 # `manor demo --check`, whose nodes other clusters would starve
 test-demo:
@@ -64,7 +64,7 @@ test-demo:
 # vagga's examples and mirrors, the native tutorial, the podman guide, the sdist, imitated providers, and every page of the demo in a browser
 test-examples:
 	@scripts/setup demo test slow
-	$(PYTEST) --stage=$@ -n 3 --whole-files $(ARGS)
+	$(PYTEST) --stage=$@ -n 2 --whole-files $(ARGS)
 
 # Tests under sustained load, or of millions of cases
 test-soaks:

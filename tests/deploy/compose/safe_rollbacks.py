@@ -52,7 +52,7 @@ def check_an_unhealthy_release_is_rolled_back_unless_it_migrated(user, project):
         file.write(UNHEALTHY)
     with _load(user) as traffic:
         error = user.manor(project, "deploy", "--version", "v2", status=1)
-    assert "the schema and known migration tables of db are unchanged; rows, files and queues were not" in error
+    assert "the schema and known migration tables of db are unchanged; rows, files and queues were not" in error, error
     # On a busy machine, the two starts may take longer than a request waits.
     assert [failure for failure in traffic.failures if failure.waited_s < 25] == []
 
