@@ -102,7 +102,7 @@ Under `manor up`:
   "Files written outside volumes":
     # Every start is a new container, on an image that is rebuilt whenever an input has changed.
     - "re*/state/writable-layer"
-  "Limits, `ulimits`, capabilities and `read_only`":
+  "Limits, `ulimits` and capabilities":
     # It runs without root, and without a cgroup of its own.
     - "start/limited*/memory"
     - "start/limited*/processes"
@@ -111,7 +111,6 @@ Under `manor up`:
     - "start/limited*/open-files*"
     - "start/limited-forms/no-core-files"
     - "start/limited-forms/stack*"
-    - "start/limited/*-writable"
   "A program cannot gain privileges":
     # bubblewrap, which starts containers without root, sets `no-new-privileges`.
     - "start/defaults/no-new-privileges"
