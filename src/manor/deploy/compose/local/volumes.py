@@ -210,7 +210,8 @@ class LocalMounts:
             self.written.append(Path(file.name))
             file.write(content)
             os.fchmod(file.fileno(), (0o555 if mode & 0o100 else 0o444) | (0 if read_only else 0o200))
-        self._volumes[_absolute(target)] = _OwnPath(path=Path(file.name), read_only=read_only)
+        mounted = _OwnPath(path=Path(file.name), read_only=read_only or self._service.spec.read_only)
+        self._volumes[_absolute(target)] = mounted
         return Path(file.name)
 
 
