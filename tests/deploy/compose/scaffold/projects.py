@@ -98,6 +98,7 @@ NODE = {
         const uploadPath = "public/uploads";
         new DatabaseSync("./var/a.db").exec("select * from t")
         require("fs").writeFileSync(`${uploadPath}/a`, "")
+        require("fs").writeFileSync("/tmp/notes.json", "")
         const word = require("semver").valid("1.0.0") && "hello"
         require("http").createServer((_, response) => response.end(word)).listen(process.env.PORT)
     """,

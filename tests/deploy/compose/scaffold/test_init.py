@@ -182,11 +182,22 @@ def server(source, *dependencies):
         (flask("", "sqlite3.connect('a.db')"), {"/data"}, "ln -s /data/a.db a.db"),
         (flask("psycopg2", "DEFAULT = 'sqlite:///a.db'; os.environ['DATABASE_URL']"), set(), ""),
         (flask("", "UPLOAD_URL = 'api/upload'"), set(), ""),
+        (flask("", "UPLOAD_DIR = '/app'"), set(), ""),
+        (flask("", "UPLOAD_DIR = '/srv/up'"), {"/srv/up"}, "chown 1000:1000 /srv/up"),
+        (flask("", "UPLOAD_DIR = '/tmp/up'"), {"/tmp/up"}, "chown 1000:1000 /tmp/up"),
+        (flask("", "UPLOAD_DIR = '/data/up'\nsqlite3.connect('/data/a.db')"), {"/data"}, ""),
+        (flask("flask-sqlalchemy", "URI = 'sqlite:////tmp/a.db'"), {"/tmp"}, ""),
+        (flask("", "sqlite3.connect('/var/lib/a/a.db')"), {"/data"}, "ln -s /data/a.db /var/lib/a/a.db"),
+        (flask("", "URL = 'sqlite:///a.db'\nBINDS = {'b': 'sqlite:///b.db'}"), {"/data"}, "ln -s /data/b.db b.db"),
+        (server("new Store({ filename: `/tmp/${name}.json` })"), {"/tmp"}, ""),
+        (server("get('/tmpl'); new Store(os.tmpdir())"), set(), ""),
+        (DJANGO | {"shop/settings.py": "MEDIA_ROOT = '/srv/a/media/'\n"}, {"/srv/a/media"}, ""),
     ],
 )
 def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
     assert "volume" not in run(files)
     assert {mount.target for mount in load()["web"].volumes} == targets
+    assert ("- /tmp\n" in Path("compose.yaml").read_text()) == ("/tmp" not in targets)
     assert link in Path("Dockerfile").read_text()
 
 
@@ -223,8 +234,13 @@ def test_a_committed_database_can_fill_the_new_volume(run, files, name, in_volum
     assert is_shipped("first-db.db")
 
 
+def test_a_place_below_tmp_lasts_with_an_own_dockerfile_too(run):
+    run(flask("", "UPLOAD_DIR = '/tmp/up'") | {"Dockerfile": "FROM python\nCOPY . .\nCMD flask run\n"})
+    assert [mount.target for mount in load()["web"].volumes] == ["/tmp"]
+
+
 def test_the_server_of_the_express_generator_is_read(run):
-    run(server("") | {"bin/www": "server.listen(3005)"})
+    run(package(start="node ./bin/www") | {"bin/www": "server.listen(3005)"})
     assert "EXPOSE 3005" in Path("Dockerfile").read_text()
 
 

@@ -18,6 +18,7 @@ from manor.vagga.inputs.applications import source_files
 
 PORT: Final = 8000
 DATA: Final = "/data"
+TMP: Final = "/tmp"
 MOVE_TO_DATA: Final = f"have the code write below {DATA}, and mount the volume `data:{DATA}` in compose.yaml"
 _SOURCE_DEPTH: Final = 8
 _SOURCE_BYTES_MAX: Final = 256 * 1024
@@ -46,7 +47,8 @@ class Application(Struct, kw_only=True):
         service: further keys of its service.
         migration: the keys that make a service run its migrations.
         volumes: where each named volume is mounted.
-        sqlite_file: the database that the new Dockerfile links into DATA.
+        keeps_uploads: whether the place of uploads is known, and in a volume.
+        sqlite_files: where in the volumes its SQLite databases are.
         committed_databases: the SQLite files in git that the source names.
         scratch: the directories besides /tmp in which the server itself writes, or None if that is unknown.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
@@ -67,7 +69,8 @@ class Application(Struct, kw_only=True):
     service: Data = {}
     migration: Data = {}
     volumes: dict[str, str] = {}
-    sqlite_file: str | None = None
+    keeps_uploads: bool = False
+    sqlite_files: list[str] = []
     committed_databases: list[str] = []
     scratch: list[str] | None = None
     notes: list[Finding] = []
@@ -78,11 +81,23 @@ class Application(Struct, kw_only=True):
         """The sources without the settings for development."""
         return {path: text for path, text in self.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
 
+    def keep(self, directory: str, name: str) -> None:
+        """Mount the volume `name` on a directory, unless one is there. All that is below DATA shares one volume."""
+        if is_below(directory, [DATA]):
+            directory, name = DATA, "data"
+        if directory not in self.volumes.values():
+            self.volumes[name] = directory
+
     def note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.notes.append(Finding(Severity.WARNING, message, at, remedy))
 
     def dockerfile_note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.dockerfile_notes.append(Finding(Severity.WARNING, message, at, remedy))
+
+
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    """Return whether a path is one of these directories, or is in one."""
+    return any(map(Path(path).is_relative_to, directories))
 
 
 def read_sources(root: Path, directory: str, *suffixes: str) -> dict[str, str]:

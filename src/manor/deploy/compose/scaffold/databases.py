@@ -13,6 +13,7 @@ from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, Applic
 from manor.deploy.compose.scaffold.variables import Variable
 
 LOGIN: Final = "app"
+_CHOSEN_FILE: Final = f"{DATA}/app.db"
 _SQL: Final = "DATABASE|DB|SQL"
 _PARTS: Final = {
     "url": "URL|URI|DSN|SOURCE|CONN(?:ECTION)?_?STRING",
@@ -164,29 +165,33 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
     if at is None and not application.dependencies & _SQLITE_DRIVERS:
         return {}
     values = {}
-    if not application.sqlite_file:
+    if not application.sqlite_files:
         scheme = "file:" if "@prisma/client" in application.dependencies else ""
         scheme = f"sqlite{match[1] or ''}:///" if match and application.client == "python" else scheme
         urls = (name for name, part in _find_parts(_SQL, variables).items() if part == "url")
-        values = dict.fromkeys(urls, f"{scheme}{DATA}/app.db")
+        values = dict.fromkeys(urls, f"{scheme}{_CHOSEN_FILE}")
         paths = (name for name in variables if re.fullmatch(rf"({_SQL}|SQLITE)_(PATH|FILE)", name))
-        values |= dict.fromkeys(paths, f"{DATA}/app.db")
-    _note_committed_databases(application, "app.db" if values else None)
+        values |= dict.fromkeys(paths, _CHOSEN_FILE)
     # The user of a project's own image may be unable to write to a new volume.
-    if application.dockerfile and (values or application.sqlite_file):
-        application.volumes["data"] = DATA
+    if values and application.dockerfile:
+        application.sqlite_files.append(_CHOSEN_FILE)
+        application.keep(DATA, "data")
+    _note_committed_databases(application, is_chosen=bool(values))
+    if application.sqlite_files:
         return values
     message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
     application.note(message, MOVE_TO_DATA, at)
     return {}
 
 
-def _note_committed_databases(application: Application, name_in_volume: str | None) -> None:
+def _note_committed_databases(application: Application, *, is_chosen: bool) -> None:
     """Say how to fill the new volume. That is not done unasked, since the rows may be a developer's test accounts."""
+    places = {PurePosixPath(place).name: place for place in application.sqlite_files}
     for file in map(PurePosixPath, application.committed_databases):
-        if application.sqlite_file in (None, file.name):
+        if is_chosen or not places or file.name in places:
             seed = f"first-{file.stem}.db"  # .dockerignore may have the file's own name
-            copy = f"COPY --chown=1000:1000 {json_form([seed, f'{DATA}/{name_in_volume or file.name}'])}"
+            place = _CHOSEN_FILE if is_chosen else places.get(file.name, f"{DATA}/{file.name}")
+            copy = f"COPY --chown=1000:1000 {json_form([seed, place])}"
             remedy = f"to start with its rows, copy it to {seed}, and end the Dockerfile with `{copy}`"
             application.note("a new volume would start without this committed database", remedy, str(file))
 

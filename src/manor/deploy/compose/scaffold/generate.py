@@ -78,7 +78,7 @@ def generate(root: Path) -> Scaffold:
         known |= place_sqlite(application, variables)
     settings = choose_settings(application, variables, known)
     env_files |= {"web.env": settings} if format_env_file(settings) else {}
-    _review_migration(application, has_database="db.env" in env_files or "data" in application.volumes)
+    _review_migration(application, has_database="db.env" in env_files or bool(application.sqlite_files))
     _note_other_programs(root, application)
     guard_other_writes(application)
     _note_written_secrets(application)
@@ -87,7 +87,7 @@ def generate(root: Path) -> Scaffold:
     files = {"Dockerfile": "\n".join([*application.dockerfile, ""])} if is_new else {}
     files[COMPOSE_FILE] = _format_compose_file(application, servers, settings, env_files)
     additions = {name: "\n".join([*lines, ""]) for name, lines in ignore_lines(root, application, [*env_files]).items()}
-    parts = [server.title for server in servers] + ["SQLite"] * ("data" in application.volumes)
+    parts = [server.title for server in servers] + ["SQLite"] * bool(application.sqlite_files)
     description = ", ".join([application.description, *parts, *["migrations"] * bool(application.migration)])
     private_files = _new_env_files(root, application, env_files)
     return Scaffold(description, additions, private_files, files, application.dockerfile_notes + application.notes)

@@ -54,9 +54,10 @@ def detect_node(files: ProjectFiles) -> Application | None:
     scripts = {name: str(script) for name, script in table(manifest, "scripts").items()}
     packages = {*table(manifest, "dependencies"), *table(manifest, "devDependencies")}
     sources = read_sources(files.root, ".", *_SUFFIXES)
-    # Express's generator writes the server without a suffix.
-    sources |= {"bin/www": read_text(files.root / "bin/www")} if files.exists("bin/www") else {}
     start = next((name for name in ("start:prod", "start") if scripts.get(name)), None)
+    # The file that `node` starts may lack a suffix.
+    started = re.findall(r"\bnode +(?:-\S+ +)*(?:\./)?(\w[\w/-]*)(?!\S)", scripts[start] if start else "")
+    sources |= {path: text for path in started if (text := read_text(files.root / path))}
     has_server = start is not None and not re.search(r"\b(vite|react-scripts|serve)\b(?![.:-])", scripts[start])
     if not has_server and "vite" in packages and files.exists("index.html"):
         application = new_site("Vite site")

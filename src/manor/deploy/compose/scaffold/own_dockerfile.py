@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from manor.deploy.compose.scaffold.application import DATA, PORT, Application, Client, read_text
+from manor.deploy.compose.scaffold.application import DATA, PORT, TMP, Application, Client, is_below, read_text
 from manor.deploy.compose.stored_files import DOTENV, Checkout
 from manor.vagga.inputs.applications import DOCKERFILES
 from manor.vagga.inputs.dockerfile_syntax import BuildSetting, StageLine, read_dockerfile
@@ -75,7 +75,7 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
         application.note("could not tell how to check this image's health", "add a `healthcheck` to compose.yaml", file)
     if found.migration:
         _keep_migration(application, found, root / context, file, final)
-    for path in (path for path in found.volumes.values() if path != DATA):
+    for path in (path for path in found.volumes.values() if not is_below(path, [DATA, TMP])):
         remedy = "mount a volume there in compose.yaml"
         application.note(f"could not tell where the image has the directory `{os.path.basename(path)}`", remedy, file)
     return application

@@ -25,7 +25,7 @@ from manor.deploy.compose.scaffold.application import (
     search,
 )
 from manor.deploy.compose.scaffold.databases import has_database_driver
-from manor.deploy.compose.scaffold.written_files import keep_written_files, link_sqlite_file
+from manor.deploy.compose.scaffold.written_files import keep_sqlite_file, keep_written_files
 from manor.vagga.inputs.applications import NEEDED_LIBRARIES, PythonApplication, find_python_application
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.manifests import parse_toml, strings, table, tables
@@ -38,7 +38,9 @@ _MANIFESTS: Final = (
 )  # fmt: skip
 _PIP: Final = "pip install --no-cache-dir"
 _VENV: Final = "ENV VIRTUAL_ENV=/opt/venv PATH=/opt/venv/bin:$PATH"
-_BELOW_BASE: Final = r"""(?:BASE_DIR */ *|os\.path\.join\(BASE_DIR, *)?["']([\w-][\w.-]*)/?["']\)?,? *(?:}|#|$)"""
+_BELOW_BASE: Final = (
+    r"""(?:BASE_DIR */ *|os\.path\.join\(BASE_DIR, *)?["'](/?[\w-][\w.-]*(?:/[\w-][\w.-]*)*)/?["']\)?,? *(?:}|#|$)"""
+)
 
 
 def detect_python(files: ProjectFiles) -> Application | None:
@@ -222,15 +224,16 @@ def _keep_django_files(application: Application) -> list[str]:
     inside = os.path.normpath(f"/app/{application.directory}")
     for at, match in search(application.sources, rf"^MEDIA_ROOT *= *(?:{_BELOW_BASE})?"):
         if match[1]:
-            application.volumes["media"] = f"{inside}/{match[1]}"
+            application.keep(os.path.join(inside, match[1]), "media")
+            application.keeps_uploads = True
         else:
             application.note("could not tell where uploads are stored", "mount a volume there in compose.yaml", at)
-    if application.sqlite_file:
+    if application.sqlite_files:
         return []
     if has_database_driver(application) and any(search(application.sources, r"DATABASE_URL|dj_database_url|env\.db")):
         return []
     for _, match in search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{_BELOW_BASE}"""):
-        return [link_sqlite_file(application, match[1])]
+        return keep_sqlite_file(application, match[1])
     return []
 
 
@@ -245,7 +248,7 @@ def _serve_django(application: Application, server: list[str]) -> list[str]:
             application.note(problem, "read it from a variable, and set that in web.env", at)
     if "whitenoise" in application.dependencies and any(search(settings, r"^STATIC_ROOT *=")):
         names = {match[1] for _, match in search(settings, rf"^STATIC_ROOT *= *(?:{_BELOW_BASE})?")}
-        paths = sorted(os.path.normpath(f"/app/{application.directory}/{name}") for name in names)
+        paths = sorted(os.path.normpath(os.path.join("/app", application.directory, name or "")) for name in names)
         application.scratch = paths if all(names) else None
         # The settings may need variables that a build lacks, and this keeps COPY the last step.
         return ["sh", "-c", f"python manage.py collectstatic --noinput && exec {shlex.join(server)}"]

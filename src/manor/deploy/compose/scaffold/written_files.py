@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import posixpath
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from manor.deploy.compose.git_files import tracked_files
-from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, Application, search
+from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, TMP, Application, is_below, search
 from manor.deploy.compose.scaffold.databases import has_database_driver
 
-# Only a literal that is used as it stands is certain to be relative to the working directory.
-_RELATIVE: Final = r"(?:\./)?(?P<path>\w[\w.-]*(?:/\w[\w.-]*)*)"
+# Only a literal that is used as it stands is certain to be the whole path.
+_PATH: Final = r"(?:\./)?(?P<path>/?\w[\w.-]*(?:/\w[\w.-]*)*)"
 _DEFAULT_OF_VARIABLE: Final = r"""(?:process\.env\.\w+ *(?:\|\||\?\?) *|os\.(?:environ\.get|getenv)\(["']\w+["'], *)?"""
-_LITERAL: Final = rf"""{_DEFAULT_OF_VARIABLE}(?:Path\()?["'`]{_RELATIVE}/?["'`](?= *(?:[,;)}}#]|//|$))"""
+_LITERAL: Final = rf"""{_DEFAULT_OF_VARIABLE}(?:Path\()?["'`]{_PATH}/?["'`](?= *(?:[,;)}}#]|//|$))"""
 _UPLOAD_SETTING: Final = rf"""(?i:uploads?_?(?:dir(?:ectory)?|folder|path|root))["'\]]* *(?:: *\w+ *)?:?= *{_LITERAL}"""
 _MULTER_DIRECTORY: Final = rf"\b(?:dest: *|destination\b(?:: *|[^;]{{0,200}}?\(null, *)){_LITERAL}"
 _SQLITE_FILE: Final = (
-    rf"""(?:\bDatabase(?:Sync)?\(|sqlite3?\.(?:connect|Open)\(|\.Open\("sqlite3?", *)\s*["'`]{_RELATIVE}["'`]"""
+    rf"""(?:\bDatabase(?:Sync)?\(|sqlite3?\.(?:connect|Open)\(|\.Open\("sqlite3?", *)\s*["'`]{_PATH}["'`]"""
 )
-_SQLITE_URL: Final = rf"""(?:= *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{_RELATIVE}["']"""
+_SQLITE_URL: Final = rf"""(?:[=:] *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{_PATH}["']"""
+_TEMPORARY_PATH: Final = rf"""["'`](?:[\w+]+:/*)?(?P<path>{TMP}(?:/[\w.-]+)*)[/"'`]"""
 _UPLOAD: Final = (
     r"\b(?:request\.files|UploadFile|diskStorage|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile)\b"
     r"|\bmulter\([^)]*\bdest\b|\bmodels\.(?:File|Image)Field\("
@@ -34,57 +36,75 @@ _PLACES_MAX: Final = 10
 
 
 def keep_written_files(application: Application, root: Path, workdir: str) -> list[str]:
-    """Give uploads and an SQLite file a volume, and return the instructions to run in the working directory."""
-    patterns = [_UPLOAD_SETTING, *[_MULTER_DIRECTORY] * ("multer" in application.dependencies)]
-    uploads = _find_paths(application, patterns)
-    for number, path in enumerate(uploads, 1):
-        application.volumes[f"uploads{number if number > 1 else ''}"] = f"{workdir}/{path}"
+    """Give uploads and SQLite files a volume, and return the instructions to run in the working directory."""
     tracked = tracked_files(root / application.directory)
+    return [*_keep_uploads(application, tracked, workdir), *_keep_databases(application, tracked, workdir)]
+
+
+def _keep_uploads(application: Application, tracked: Sequence[str], workdir: str) -> list[str]:
+    patterns = [_UPLOAD_SETTING, *[_MULTER_DIRECTORY] * ("multer" in application.dependencies)]
+    paths = {posixpath.join(workdir, path) for path in _find_paths(application, patterns)}
+    # A volume around the code would keep its first version.
+    uploads = sorted(path for path in paths if not is_below(workdir, [path]))
+    for number, path in enumerate(uploads, 1):
+        application.keep(path, f"uploads{number if number > 1 else ''}")
+    application.keeps_uploads = bool(uploads)
     for file in tracked:
-        if file.startswith(tuple(f"{path}/" for path in uploads)) and not posixpath.basename(file).startswith("."):
+        if is_below(f"{workdir}/{file}", uploads) and not posixpath.basename(file).startswith("."):
             message = "this is in the volume for uploads, so only the first deployment delivers it"
             application.note(message, "move committed files out of that directory", file)
             break
-    lines = [f"RUN mkdir -p {shlex.join(uploads)} && chown 1000:1000 {shlex.join(uploads)}"] if uploads else []
+    return [f"RUN mkdir -p {shlex.join(uploads)} && chown 1000:1000 {shlex.join(uploads)}"] if uploads else []
 
+
+def _keep_databases(application: Application, tracked: Sequence[str], workdir: str) -> list[str]:
     # Beside a server, such a URL is for development. Flask-SQLAlchemy's directory depends on its version.
-    is_url_certain = not has_database_driver(application) and "flask-sqlalchemy" not in application.dependencies
-    patterns = [_SQLITE_FILE, *[_SQLITE_URL] * is_url_certain]
-    databases = _find_paths(application, patterns)
-    application.committed_databases = [
-        posixpath.normpath(f"{application.directory}/{file}")
+    urls = [] if has_database_driver(application) else _find_paths(application, [_SQLITE_URL])
+    is_uncertain = "flask-sqlalchemy" in application.dependencies and not all(map(posixpath.isabs, urls))
+    paths = sorted({*_find_paths(application, [_SQLITE_FILE]), *urls})
+    named = {posixpath.relpath(posixpath.join(workdir, path), workdir) for path in paths}
+    committed = [
+        file
         for file in tracked
-        if file.endswith((".db", ".sqlite", ".sqlite3"))
+        if (file in named or file.endswith((".db", ".sqlite", ".sqlite3")))
         and any(posixpath.basename(file) in text for text in application.sources.values())
     ]
-    if len(databases) == 1 and "." in databases[0] and databases[0] not in tracked:
-        lines.append(link_sqlite_file(application, databases[0]))
-    return lines
+    application.committed_databases = [posixpath.normpath(f"{application.directory}/{file}") for file in committed]
+    # Each gets its own name in the volume, and that name is left out of the image wherever it is.
+    names = {name for name in map(posixpath.basename, paths) if "." in name}
+    if is_uncertain or len(names) < len(paths) or not named.isdisjoint(committed):
+        return []
+    return [line for path in paths for line in keep_sqlite_file(application, path)]
 
 
 def _find_paths(application: Application, patterns: list[str]) -> list[str]:
     return sorted({match["path"] for pattern in patterns for _, match in search(application.sources, pattern)})
 
 
-def link_sqlite_file(application: Application, path: str) -> str:
-    """Return the instruction that links a file of the working directory into the volume at DATA."""
+def keep_sqlite_file(application: Application, path: str) -> list[str]:
+    """Put a database into a volume, and return the instruction that leads its path there, if one is needed."""
     directory, name = posixpath.split(path)
-    application.sqlite_file = name
-    application.volumes["data"] = DATA
     application.left_out.append(f"**/{name}*")
-    prepare = f"mkdir -p {directory} && chown 1000:1000 {directory} && " if directory else ""
-    return f"RUN {prepare}ln -s {DATA}/{name} {path}"
+    commands = [f"mkdir -p {directory} && chown 1000:1000 {directory}"] * (directory not in ("", "/", DATA, TMP))
+    place = path if is_below(path, [DATA, TMP]) else f"{DATA}/{name}"
+    commands += [f"ln -s {place} {path}"] * (place != path)
+    application.sqlite_files.append(place)
+    top = Path(place).parts[1]
+    application.keep(f"/{top}", top)
+    return [f"RUN {' && '.join(commands)}"] if commands else []
 
 
 def guard_other_writes(application: Application) -> None:
     """Make other writes fail instead of getting lost, since any library may do one. Name those in the source."""
+    # Libraries need a writable /tmp, so a write there cannot be made to fail.
+    if not all(is_below(path, application.volumes.values()) for path in _find_paths(application, [_TEMPORARY_PATH])):
+        application.keep(TMP, "tmp")
     if application.scratch is not None:
+        temporary = [] if TMP in application.volumes.values() else [TMP]
         own = (f"{path}:uid=1000,gid=1000" for path in application.scratch)
-        application.service |= {"read_only": True, "tmpfs": ["/tmp", *own]}
-    has_uploads = bool(application.volumes.keys() - {"data"})
-    places = dict.fromkeys(
-        at for at, _ in search(application.sources, _WRITE if has_uploads else f"{_WRITE}|{_UPLOAD}")
-    )
+        application.service |= {"read_only": True, "tmpfs": [*temporary, *own]}
+    pattern = _WRITE if application.keeps_uploads else f"{_WRITE}|{_UPLOAD}"
+    places = dict.fromkeys(at for at, _ in search(application.sources, pattern))
     for at in list(places)[:_PLACES_MAX]:
         message = "could not tell where this writes files, and only those in a volume last"
         application.note(message, f"unless that place has a volume, {MOVE_TO_DATA}", at)
