@@ -27,7 +27,8 @@ class Sender:
         self.upload("production")
 
     def begin(self, sandbox):
-        return self.node.begin(sandbox, "app.1", self.manifest.text, can_prove=True)["challenge"]
+        self.node.begin(sandbox, "app.1", self.manifest.text)
+        return self.node.offer(sandbox, "app.1", self.manifest.id).get("challenge")
 
     def upload(self, sandbox):
         delivery = sandbox, "app.1", self.manifest.id
@@ -84,8 +85,9 @@ def test_a_changed_image_gets_only_the_large_parts_that_are_the_same_throughout(
         (root / "app/edited/code").write_text(sandbox)
         manifest, _ = build(root)
         delivery, open_object = (sandbox, "app.1", manifest.id), object_opener(root, manifest, None)
-        begun = node.begin(sandbox, "app.1", manifest.text, can_prove=True)
-        node.reuse(*delivery, prove(begun["challenge"], begun["offered"], open_object))
+        node.begin(sandbox, "app.1", manifest.text)
+        if offer := node.offer(*delivery):
+            node.reuse(*delivery, prove(offer["challenge"], offer["offered"], open_object))
         ranges = node.missing_ranges(*delivery)
         uploaded = {manifest.objects[name].path.decode() for name, _, _ in ranges}
         node.write(*delivery, read_batch(ranges, open_object))

@@ -94,10 +94,8 @@ class Receiver:
         self._ids: dict[Path, tuple[int, str]] = {}  # manifest file -> (mtime, image id)
         self._coming: dict[tuple[str, str, str], _Delivery] = {}  # by sandbox, name and id
 
-    def begin(self, sandbox: str, name: str, text: bytes, *, can_prove: bool = False) -> dict[str, Any]:
+    def begin(self, sandbox: str, name: str, text: bytes) -> dict[str, Any]:
         """Start a delivery: report that the image is present, or which objects to upload where.
-
-        A sender that `can_prove` what it has is offered the objects of another sandbox; see `reuse`.
 
         Raises:
             BadUsage, ImageMalformed: names or manifest; NameTaken: other contents under this name; DiskFailed.
@@ -115,8 +113,6 @@ class Receiver:
             delivery.staging.mkdir(mode=0o700, exist_ok=True)
             os.utime(delivery.staging)  # fails on a read-only disk
             self._write_state(self._state / "coming" / manifest.id, text, durable=False)
-            if can_prove and delivery.may_offer:
-                delivery.offer, delivery.may_offer = self._find_offer(sandbox, delivery.tree), False
             return {
                 "state": "wanted",
                 "id": manifest.id,
@@ -126,9 +122,17 @@ class Receiver:
                 "batches": True,
                 "objects": sorted(delivery.tree.missing),
                 "offsets": dict(delivery.tree.offsets),
-                "challenge": delivery.offer.challenge if delivery.offer else "",
-                "offered": delivery.offer.objects if delivery.offer else [],
             }
+
+    def offer(self, sandbox: str, name: str, id: str) -> dict[str, Any]:
+        """Return the objects of another sandbox that a sender may prove to have; see `reuse`. Raises NotBegun."""
+        with self._working_on(sandbox, name, id):
+            if self.has(sandbox, name, id):
+                return {}
+            delivery = self._resume(sandbox, name, id)
+            if delivery.may_offer:
+                delivery.offer, delivery.may_offer = self._find_offer(sandbox, delivery.tree), False
+            return {"challenge": delivery.offer.challenge, "offered": delivery.offer.objects} if delivery.offer else {}
 
     def reuse(self, sandbox: str, name: str, id: str, proof: str) -> None:
         """Copy the offered objects from another sandbox, if the proof is right. `commit` reports those that remain.

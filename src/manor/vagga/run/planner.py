@@ -73,10 +73,10 @@ class Planner:
         self._state = BuildState() if lower else _current_image(images, command.container).meta().state
         self._image_config = image_config or self._state.image_config
         self._runs_entrypoint = command.run[:1] == (IMAGE_COMMAND,) and not lower
-        self._command = command = self._with_image_config(command) if self._runs_entrypoint else command
+        self._command = command = self._with_image_config(command, read_only) if self._runs_entrypoint else command
         self._container = images.project.containers[command.container]
         self._maps = images.maps(command.container)
-        self._writable = (command.write_mode == "transient-overlay" and not read_only) or lower is not None
+        self._writable = command.write_mode == "transient-overlay" or lower is not None
         self._label = command.container
         if lower is None:
             image = _current_image(images, command.container)
@@ -125,8 +125,8 @@ class Planner:
             "views": [self._store.source(self._view(number)) for number in range(self._views)],
         }
 
-    def _with_image_config(self, command: Command) -> Command:
-        """Resolve `run: [$image]` to the image's entrypoint, user and directory on a writable root, as Docker does."""
+    def _with_image_config(self, command: Command, read_only: bool) -> Command:
+        """Resolve `run: [$image]` to the image's entrypoint, user and directory, as Docker does."""
         config = self._image_config
         if not (words := config.command(command.run[1:])):
             text = f"container `{command.container}` has no ENTRYPOINT or CMD for `{IMAGE_COMMAND}`"
@@ -139,7 +139,7 @@ class Planner:
             user_id=command.user_id or user.uid,
             group_id=command.group_id or user.gid,
             supplementary_gids=command.supplementary_gids or tuple(user.groups),
-            write_mode="transient-overlay",
+            write_mode="read-only" if read_only else "transient-overlay",
         )
 
     def _words(self) -> list[str]:

@@ -88,7 +88,10 @@ class DeliveryApi:
     async def _begin(self, request: Request) -> Any:
         sandbox, name, text = _string_fields(request, "sandbox", "name", "manifest")
         with _as_http_problems():
-            return await self._store.begin(sandbox, name, text.encode("ascii", errors="replace"), can_prove=True)
+            begun = await self._store.begin(sandbox, name, text.encode("ascii", errors="replace"))
+        if begun["state"] == "wanted":
+            begun |= await _in_thread(self._store.receiver.offer, sandbox, name, begun["id"])
+        return begun
 
     async def _upload(self, request: Request) -> Any:
         sandbox, name, id = (request.parameters[key] for key in ("sandbox", "name", "id"))

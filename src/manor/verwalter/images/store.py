@@ -48,9 +48,9 @@ class ImageStore:
         self.read_releases: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # into the scheduler's input
         self.make_room: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # by deleting unused images
 
-    async def begin(self, sandbox: str, name: str, manifest: bytes, *, can_prove: bool = False) -> dict[str, Any]:
+    async def begin(self, sandbox: str, name: str, manifest: bytes) -> dict[str, Any]:
         """Start a delivery like `Receiver.begin`, and delete unused images if this one does not fit."""
-        begin = partial(self.receiver.begin, sandbox, name, manifest, can_prove=can_prove)
+        begin = partial(self.receiver.begin, sandbox, name, manifest)
         with contextlib.suppress(NoSpace):
             return await in_delivery_thread(begin)
         with contextlib.suppress(ManorError, OSError):  # the periodic collection reports its own failures
