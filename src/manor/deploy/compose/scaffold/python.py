@@ -25,7 +25,7 @@ from manor.deploy.compose.scaffold.application import (
     search,
 )
 from manor.deploy.compose.scaffold.databases import has_database_driver
-from manor.deploy.compose.scaffold.written_files import keep_sqlite_file, keep_written_files
+from manor.deploy.compose.scaffold.written_files import PATH, keep_sqlite_file, keep_written_files
 from manor.vagga.inputs.applications import NEEDED_LIBRARIES, PythonApplication, find_python_application
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.manifests import parse_toml, strings, table, tables
@@ -38,9 +38,7 @@ _MANIFESTS: Final = (
 )  # fmt: skip
 _PIP: Final = "pip install --no-cache-dir"
 _VENV: Final = "ENV VIRTUAL_ENV=/opt/venv PATH=/opt/venv/bin:$PATH"
-_BELOW_BASE: Final = (
-    r"""(?:BASE_DIR */ *|os\.path\.join\(BASE_DIR, *)?["'](/?[\w-][\w.-]*(?:/[\w-][\w.-]*)*)/?["']\)?,? *(?:}|#|$)"""
-)
+_SETTING: Final = rf"""(?:BASE_DIR */ *|os\.path\.join\(BASE_DIR, *)?["']{PATH}/?["']\)?,? *(?:}}|#|$)"""
 
 
 def detect_python(files: ProjectFiles) -> Application | None:
@@ -222,7 +220,7 @@ def _find_wsgi_application(application: Application, found: PythonApplication) -
 def _keep_django_files(application: Application) -> list[str]:
     """Give uploads a volume, and return the instruction that links an SQLite file into one."""
     inside = os.path.normpath(f"/app/{application.directory}")
-    for at, match in search(application.sources, rf"^MEDIA_ROOT *= *(?:{_BELOW_BASE})?"):
+    for at, match in search(application.sources, rf"^MEDIA_ROOT *= *(?:{_SETTING})?"):
         if match[1]:
             application.keep(os.path.join(inside, match[1]), "media")
             application.keeps_uploads = True
@@ -232,7 +230,7 @@ def _keep_django_files(application: Application) -> list[str]:
         return []
     if has_database_driver(application) and any(search(application.sources, r"DATABASE_URL|dj_database_url|env\.db")):
         return []
-    for _, match in search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{_BELOW_BASE}"""):
+    for _, match in search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{_SETTING}"""):
         return keep_sqlite_file(application, match[1])
     return []
 
@@ -247,7 +245,7 @@ def _serve_django(application: Application, server: list[str]) -> list[str]:
         for at, _ in search(settings, pattern):
             application.note(problem, "read it from a variable, and set that in web.env", at)
     if "whitenoise" in application.dependencies and any(search(settings, r"^STATIC_ROOT *=")):
-        names = {match[1] for _, match in search(settings, rf"^STATIC_ROOT *= *(?:{_BELOW_BASE})?")}
+        names = {match[1] for _, match in search(settings, rf"^STATIC_ROOT *= *(?:{_SETTING})?")}
         paths = sorted(os.path.normpath(os.path.join("/app", application.directory, name or "")) for name in names)
         application.scratch = paths if all(names) else None
         # The settings may need variables that a build lacks, and this keeps COPY the last step.

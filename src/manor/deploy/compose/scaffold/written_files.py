@@ -13,15 +13,15 @@ from manor.deploy.compose.scaffold.application import DATA, MOVE_TO_DATA, TMP, A
 from manor.deploy.compose.scaffold.databases import has_database_driver
 
 # Only a literal that is used as it stands is certain to be the whole path.
-_PATH: Final = r"(?:\./)?(?P<path>/?\w[\w.-]*(?:/\w[\w.-]*)*)"
+PATH: Final = r"(?:\./)?(?P<path>/?\w[\w.-]*(?:/\w[\w.-]*)*)"
 _DEFAULT_OF_VARIABLE: Final = r"""(?:process\.env\.\w+ *(?:\|\||\?\?) *|os\.(?:environ\.get|getenv)\(["']\w+["'], *)?"""
-_LITERAL: Final = rf"""{_DEFAULT_OF_VARIABLE}(?:Path\()?["'`]{_PATH}/?["'`](?= *(?:[,;)}}#]|//|$))"""
+_LITERAL: Final = rf"""{_DEFAULT_OF_VARIABLE}(?:Path\()?["'`]{PATH}/?["'`](?= *(?:[,;)}}#]|//|$))"""
 _UPLOAD_SETTING: Final = rf"""(?i:uploads?_?(?:dir(?:ectory)?|folder|path|root))["'\]]* *(?:: *\w+ *)?:?= *{_LITERAL}"""
 _MULTER_DIRECTORY: Final = rf"\b(?:dest: *|destination\b(?:: *|[^;]{{0,200}}?\(null, *)){_LITERAL}"
 _SQLITE_FILE: Final = (
-    rf"""(?:\bDatabase(?:Sync)?\(|sqlite3?\.(?:connect|Open)\(|\.Open\("sqlite3?", *)\s*["'`]{_PATH}["'`]"""
+    rf"""(?:\bDatabase(?:Sync)?\(|sqlite3?\.(?:connect|Open)\(|\.Open\("sqlite3?", *)\s*["'`]{PATH}["'`]"""
 )
-_SQLITE_URL: Final = rf"""(?:[=:] *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{_PATH}["']"""
+_SQLITE_URL: Final = rf"""(?:[=:] *|create_(?:async_)?engine\(\s*)["']sqlite(?:\+\w+)?:///{PATH}["']"""
 _TEMPORARY_PATH: Final = rf"""["'`](?:[\w+]+:/*)?(?P<path>{TMP}(?:/[\w.-]+)*)[/"'`]"""
 _UPLOAD: Final = (
     r"\b(?:request\.files|UploadFile|diskStorage|formidable|busboy|express-fileupload|FormFile|SaveUploadedFile)\b"
