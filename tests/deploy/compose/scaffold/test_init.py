@@ -43,6 +43,17 @@ def load():
     return project.spec.services
 
 
+def settle():
+    """Delete the line that stops a deployment, and return the places that it was about."""
+    text = Path("compose.yaml").read_text()
+    places = re.findall(r"(?m)^# warning: (\S+): ", text)
+    if places:
+        with pytest.raises(Exception, match=r"compose\.yaml:\d+:.*may get lost"):
+            load()
+        Path("compose.yaml").write_text(re.sub(r"(?m)^x-unsettled: .*\n", "", text))
+    return places
+
+
 def snapshot():
     return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file() and ".git" not in path.parts}
 
@@ -165,6 +176,11 @@ def test_sqlite_and_uploads_get_volumes(run):
     assert services["web"].environment["DEBUG"] == "False" and not is_shipped("db.sqlite3")
 
 
+def django_with(name):
+    more = f"        DATABASES |= {{'audit': {{'ENGINE': 'django.db.backends.sqlite3', 'NAME': {name}}}}}\n"
+    return DJANGO | {"shop/settings.py": DJANGO["shop/settings.py"].rstrip(" ") + more}
+
+
 def server(source, *dependencies):
     return package(*dependencies) | {"main.js": source}
 
@@ -190,7 +206,11 @@ def server(source, *dependencies):
         (flask("", "sqlite3.connect('/var/lib/a/a.db')"), {"/data"}, "ln -s /data/a.db /var/lib/a/a.db"),
         (flask("", "URL = 'sqlite:///a.db'\nBINDS = {'b': 'sqlite:///b.db'}"), {"/data"}, "ln -s /data/b.db b.db"),
         (server("new Store({ filename: `/tmp/${name}.json` })"), {"/tmp"}, ""),
-        (server("get('/tmpl'); new Store(os.tmpdir())"), set(), ""),
+        (server("get('/tmpl')"), set(), ""),
+        (server("new Store(os.tmpdir())"), {"/tmp"}, ""),
+        (server("const uploadDir = 'up'\nfs.writeFileSync(join(uploadDir, name), a)"), {"/app/up"}, ""),
+        (flask("", "FILE = '/var/a/a.db'\nsqlite3.connect(FILE)"), {"/data"}, "ln -s /data/a.db /var/a/a.db"),
+        (django_with("BASE_DIR / 'audit.db'"), {"/data", "/app/uploads"}, "ln -s /data/audit.db audit.db"),
         (DJANGO | {"shop/settings.py": "MEDIA_ROOT = '/srv/a/media/'\n"}, {"/srv/a/media"}, ""),
     ],
 )
@@ -210,12 +230,18 @@ def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
         (server("require('multer').diskStorage(options)", "multer"), ["main.js:1"], True),
         (server("new Store({ filename })"), [], True),
         (DJANGO | {"shop/settings.py": "", "shop/models.py": "a = models.FileField()"}, ["shop/models.py:1"], True),
-        (server("new Database(file)", "better-sqlite3"), [], True),
+        (server("multer({ dest: 'tmp/' })\nfs.renameSync(a, join(root, 'up'))", "multer"), ["main.js:2"], True),
+        (server("require('node:sqlite')\nnew DatabaseSync(file)"), ["main.js:1"], True),
+        (server("\nnew Database('a/x.db')\nnew Database('b/x.db')", "sqlite3"), ["main.js:2", "main.js:3"], True),
+        (server("new Database('a.db')\nnew Database(join(root, 'b.db'))", "sqlite3"), ["main.js:2"], True),
+        (django_with("ROOT / 'audit.db'"), ["shop/settings.py:13"], True),
+        (flask("", "UPLOAD_DIR = 'up'") | {"Dockerfile": "FROM python\nCMD a"}, ["Dockerfile"], False),
         (server("fs.writeFileSync(a, b)", "next"), ["main.js:1"], False),
     ],
 )
-def test_a_write_without_a_known_place_fails_instead_of_getting_lost(run, files, places, is_read_only):
-    assert re.findall(r"(\S+): could not tell where this writes", run(files)) == places
+def test_a_write_without_a_known_place_stops_a_deployment_or_fails(run, files, places, is_read_only):
+    output = run(files)
+    assert settle() == places and all(f"{place}: could not tell" in output for place in places)
     assert bool(load()["web"].read_only) == is_read_only
 
 
@@ -237,6 +263,10 @@ def test_a_committed_database_can_fill_the_new_volume(run, files, name, in_volum
 def test_a_place_below_tmp_lasts_with_an_own_dockerfile_too(run):
     run(flask("", "UPLOAD_DIR = '/tmp/up'") | {"Dockerfile": "FROM python\nCOPY . .\nCMD flask run\n"})
     assert [mount.target for mount in load()["web"].volumes] == ["/tmp"]
+
+
+def test_djangos_other_databases_are_named(run):
+    assert "settings.py:13: nothing migrates the database `audit`" in run(django_with("BASE_DIR / 'audit.db'"))
 
 
 def test_the_server_of_the_express_generator_is_read(run):
@@ -306,6 +336,7 @@ def test_a_required_value_that_is_unknown_stops_a_deployment(run):
 )
 def test_it_says_what_it_could_not_tell(run, files, words):
     assert words in run(files)
+    settle()
     assert "migrate" not in load()
 
 

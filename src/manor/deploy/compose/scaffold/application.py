@@ -47,11 +47,12 @@ class Application(Struct, kw_only=True):
         service: further keys of its service.
         migration: the keys that make a service run its migrations.
         volumes: where each named volume is mounted.
-        keeps_uploads: whether the place of uploads is known, and in a volume.
+        upload_settings: the names of the settings whose directories for uploads have a volume.
         sqlite_files: where in the volumes its SQLite databases are.
         committed_databases: the SQLite files in git that the source names.
         scratch: the directories besides /tmp in which the server itself writes, or None if that is unknown.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
+        unplaced: where it may store files outside its volumes. Nothing runs until the user has settled those.
     """
 
     description: str
@@ -69,12 +70,13 @@ class Application(Struct, kw_only=True):
     service: Data = {}
     migration: Data = {}
     volumes: dict[str, str] = {}
-    keeps_uploads: bool = False
+    upload_settings: set[str] = set()
     sqlite_files: list[str] = []
     committed_databases: list[str] = []
     scratch: list[str] | None = None
     notes: list[Finding] = []
     dockerfile_notes: list[Finding] = []
+    unplaced: list[Finding] = []
 
     @property
     def production_sources(self) -> Sources:
@@ -90,6 +92,9 @@ class Application(Struct, kw_only=True):
 
     def note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.notes.append(Finding(Severity.WARNING, message, at, remedy))
+
+    def note_unplaced(self, message: str, remedy: str, at: str | None) -> None:
+        self.unplaced.append(Finding(Severity.WARNING, message, at, remedy))
 
     def dockerfile_note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.dockerfile_notes.append(Finding(Severity.WARNING, message, at, remedy))
@@ -116,10 +121,16 @@ def search(sources: Sources, pattern: str) -> Iterator[tuple[str, re.Match[str]]
     """Yield each match outside a comment line, after its place as `FILE:LINE`."""
     for path, text in sources.items():
         for match in re.finditer(pattern, text, re.MULTILINE):
-            before = text[text.rfind("\n", 0, match.start()) + 1 : match.start()]
-            if not before.lstrip().startswith(("#", "//", "* ")):
+            if not matched_line(match).lstrip().startswith(("#", "//", "* ")):
                 line = text.count("\n", 0, match.start()) + 1
                 yield f"{path}:{line}", match
+
+
+def matched_line(match: re.Match[str]) -> str:
+    """Return the whole line in which a match starts."""
+    text = match.string
+    end = text.find("\n", match.start())
+    return text[text.rfind("\n", 0, match.start()) + 1 : end if end >= 0 else None]
 
 
 def find_port(application: Application, fixed: str, reads_variable: str) -> None:

@@ -26,6 +26,8 @@ _PARTS: Final = {
 _SQLITE_USE: Final = (
     r"""sqlite(\+\w+)?:///|backends\.sqlite3|= *"sqlite"|sqlite3?\.connect\(|(?:node|bun):sqlite|\.sqlite3?["'`]"""
 )
+SQLITE_SUFFIX: Final = "(?:db|sqlite3?)"
+_SQLITE_NAME: Final = rf"""(?<![\w.-])(?!django\.)([\w.-]+\.{SQLITE_SUFFIX})["'`]"""
 _SQLITE_DRIVERS: Final = {
     "better-sqlite3", "sqlite3", "github.com/mattn/go-sqlite3", "modernc.org/sqlite", "gorm.io/driver/sqlite",
 }  # fmt: skip
@@ -177,11 +179,16 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
         application.sqlite_files.append(_CHOSEN_FILE)
         application.keep(DATA, "data")
     _note_committed_databases(application, is_chosen=bool(values))
-    if application.sqlite_files:
-        return values
-    message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
-    application.note(message, MOVE_TO_DATA, at)
-    return {}
+    kept = {PurePosixPath(place).name for place in application.sqlite_files}
+    others = {
+        at: match[1] for at, match in search(application.production_sources, _SQLITE_NAME) if match[1] not in kept
+    }
+    # One name may be the variable's default.
+    is_default = kept and values and len(set(others.values())) == 1
+    for place in () if is_default else others or [at] * (not kept):
+        message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
+        application.note_unplaced(message, MOVE_TO_DATA, place)
+    return values if kept else {}
 
 
 def _note_committed_databases(application: Application, *, is_chosen: bool) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, visible
 from manor.config.findings import Finding
 from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.parser.dotenv import parse_env
@@ -40,6 +40,10 @@ from manor.vagga.inputs.file_digests import ProjectFiles
 COMPOSE_FILE: Final = "compose.yaml"
 _HEADER: Final = "# `manor up` or `docker compose up` runs this on your machine, and `manor deploy` on the cluster.\n"
 _VOLUMES_COMMENT: Final = "# Files that `web` writes need one of its `volumes` to outlast a deployment.\n"
+_UNSETTLED: Final = (
+    "x-unsettled: ${UNSETTLED:?files of the places above may get lost; give those that must last a volume, and delete"
+    " this line}\n"
+)
 _QUEUES: Final = {"celery", "rq", "dramatiq", "huey", "arq", "bull", "bullmq", "github.com/hibiken/asynq"}
 
 
@@ -90,7 +94,8 @@ def generate(root: Path) -> Scaffold:
     parts = [server.title for server in servers] + ["SQLite"] * bool(application.sqlite_files)
     description = ", ".join([application.description, *parts, *["migrations"] * bool(application.migration)])
     private_files = _new_env_files(root, application, env_files)
-    return Scaffold(description, additions, private_files, files, application.dockerfile_notes + application.notes)
+    notes = [*application.dockerfile_notes, *application.notes, *application.unplaced]
+    return Scaffold(description, additions, private_files, files, notes)
 
 
 def _detect(root: Path) -> Application:
@@ -201,6 +206,8 @@ def _format_compose_file(
         if (names := [*one.private, *(variable.name for variable in one.missing)])
     ]
     comments += [_VOLUMES_COMMENT] * bool(application.sources)
+    comments += [f"# {visible(str(note))}\n" for note in application.unplaced]
+    comments += [_UNSETTLED] * bool(application.unplaced)
     return "".join([_HEADER, *comments, dump(_escaped(_without_empty(document)))])
 
 

@@ -39,6 +39,7 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
         environment=found.environment,
         service=found.service,
         notes=found.notes,
+        unplaced=found.unplaced,
     )
     parsed = read_dockerfile(read_text(root / file), file, None, {}, BuildSetting())
     if parsed.problem is not None:
@@ -76,8 +77,8 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
     if found.migration:
         _keep_migration(application, found, root / context, file, final)
     for path in (path for path in found.volumes.values() if not is_below(path, [DATA, TMP])):
-        remedy = "mount a volume there in compose.yaml"
-        application.note(f"could not tell where the image has the directory `{os.path.basename(path)}`", remedy, file)
+        message = f"could not tell where the image has the directory `{os.path.basename(path)}`"
+        application.note_unplaced(message, "mount a volume there in compose.yaml", file)
     return application
 
 

@@ -25,7 +25,7 @@ from manor.deploy.compose.scaffold.application import (
     search,
 )
 from manor.deploy.compose.scaffold.databases import has_database_driver
-from manor.deploy.compose.scaffold.written_files import PATH, keep_sqlite_file, keep_written_files
+from manor.deploy.compose.scaffold.written_files import PATH, keep_sqlite_files, keep_written_files
 from manor.vagga.inputs.applications import NEEDED_LIBRARIES, PythonApplication, find_python_application
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.manifests import parse_toml, strings, table, tables
@@ -218,21 +218,21 @@ def _find_wsgi_application(application: Application, found: PythonApplication) -
 
 
 def _keep_django_files(application: Application) -> list[str]:
-    """Give uploads a volume, and return the instruction that links an SQLite file into one."""
+    """Give uploads a volume, and return the instructions that link SQLite files into one."""
     inside = os.path.normpath(f"/app/{application.directory}")
     for at, match in search(application.sources, rf"^MEDIA_ROOT *= *(?:{_SETTING})?"):
         if match[1]:
             application.keep(os.path.join(inside, match[1]), "media")
-            application.keeps_uploads = True
+            application.upload_settings.add("MEDIA_ROOT")
         else:
-            application.note("could not tell where uploads are stored", "mount a volume there in compose.yaml", at)
+            remedy = "mount a volume there in compose.yaml"
+            application.note_unplaced("could not tell where uploads are stored", remedy, at)
     if application.sqlite_files:
         return []
     if has_database_driver(application) and any(search(application.sources, r"DATABASE_URL|dj_database_url|env\.db")):
         return []
-    for _, match in search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{_SETTING}"""):
-        return keep_sqlite_file(application, match[1])
-    return []
+    named = search(application.sources, rf"""backends\.sqlite3["'],\s*["']NAME["']: *{_SETTING}""")
+    return keep_sqlite_files(application, {match[1] for _, match in named})
 
 
 def _serve_django(application: Application, server: list[str]) -> list[str]:
@@ -260,6 +260,10 @@ def _find_migration(
     application: Application, files: ProjectFiles, found: PythonApplication, entry: str
 ) -> dict[str, list[str]]:
     if found.framework == "Django":
+        others = r"""["'](?!default\b)(\w+)["']: *\{\s*["']ENGINE["']"""
+        for at, match in search(application.production_sources, others):
+            remedy = f"if Django manages its tables, add a service like `migrate` with `--database {match[1]}`"
+            application.note(f"nothing migrates the database `{match[1]}`", remedy, at)
         return {"command": ["python", "manage.py", "migrate", "--noinput"]}
     home = files.root / application.directory
     if "flask-migrate" in application.dependencies and (home / "migrations/env.py").exists():
