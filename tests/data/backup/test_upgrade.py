@@ -29,10 +29,9 @@ def test_moves_and_restores_work_after_an_upgrade(tmp_path):
             return {operation.reason for operation in Schedule(schedule).operations.values()}
 
         wiki.old_manor("backup", "enable", *sftp_repository(cluster, "node2", tmp_path), "--drill-schedule=never")
-        in_db("echo old > /data/note")
-        wiki.old_manor("backup", "now", "wiki/data")
-        in_db("echo later > /data/note")
-        wiki.old_manor("backup", "now", "wiki/data")
+        for note in ("old", "later"):
+            wiki.old_manor("exec", "db", "sh", "-c", f"echo {note} > /data/note")
+            wiki.old_manor("backup", "now", "wiki/data")
 
         upgrade_without_a_restart(wiki, tmp_path)
         first, second = sorted(
