@@ -358,6 +358,15 @@ def test_the_last_lines_of_a_busy_node_come_on_a_later_page():
     assert process_log_lines(BusyNode(), "shop", "a", [""]) == "\n    a web.0: no such file"
 
 
+@pytest.mark.parametrize("text", ["OSError: [Errno 30] Read-only file system: 'logs'", "EROFS: read-only file system"])
+def test_a_refused_write_gets_its_remedy(text):
+    class Node:
+        def get(self, path, into):
+            return OutputPage([OutputLine(1, "web-b.0", text)], "")
+
+    assert "give the directory that it writes to a volume" in process_log_lines(Node(), "shop", "a", [""])
+
+
 def test_success_waits_until_the_old_workers_have_exited():
     assert follow(lambda now: {"cutover": {"workers": ["celery"]} if now < 250 else None}) == (250, "v2, 1 of 1 ready")
 

@@ -23,6 +23,11 @@ _SERVICES_MAX: Final = 3
 _PAGES_MAX: Final = 20  # a busy node returns empty pages until its search is done
 _START_MARKER: Final = re.compile(r'(\S+ )?----- Starting ".* -----')  # as lithos writes them to a log
 _END_MARKER: Final = re.compile(r'(\S+ )?----- Process "(?P<ending>.*?)(, uptime \d+s)? -----')
+_REFUSED_WRITE: Final = re.compile("read-only file system|unable to open database file", re.IGNORECASE)
+_READ_ONLY_ADVICE: Final = (
+    "If the service is `read_only`, give the directory that it writes to a volume, or a `tmpfs` for files that need"
+    " not last."
+)
 _NUMBER: Final = re.compile(r"((?<=-[ab])-[0-9]+)?\.[0-9]+$")  # of an instance
 
 _NodeLine: TypeAlias = tuple[str, OutputLine]
@@ -94,7 +99,9 @@ def process_log_lines(
     node_lines = [(node, line) for node, lines in logs for line in without_repeated_runs(lines, since_ms)]
     node_lines.sort(key=lambda node_line: node_line[1].at)
     excerpts = [node_lines] if len(node_lines) <= LAST_LINES else _one_instance_of_each_service(node_lines)
-    return "".join(f"\n    {text}" for excerpt in excerpts for text in _shorten(excerpt))
+    shown = "".join(f"\n    {text}" for excerpt in excerpts for text in _shorten(excerpt))
+    is_refused = any(_REFUSED_WRITE.search(line.text) for excerpt in excerpts for _, line in excerpt)
+    return f"{shown}\n{_READ_ONLY_ADVICE}" if is_refused else shown
 
 
 def _one_instance_of_each_service(node_lines: Sequence[_NodeLine]) -> list[list[_NodeLine]]:
