@@ -99,7 +99,7 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
         (tmp_path / "key").write_text(key)
         manor("setup", new)
         manor("backup", "enable", *repository, f"--key-file={tmp_path / 'key'}")
-        manor("backup", "restore", "shop")
+        manor("backup", "restore", "shop", "--yes")  # which confirms that the old cluster is gone
         manor("deploy")
         for name, client in CLIENTS.items():
             query = f"select count(distinct n) from t where n < {before[name]}"
