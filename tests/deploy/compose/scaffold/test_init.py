@@ -48,7 +48,7 @@ def settle():
     text = Path("compose.yaml").read_text()
     places = re.findall(r"(?m)^# warning: (\S+): ", text)
     if places:
-        with pytest.raises(Exception, match=r"compose\.yaml:\d+:.*may get lost"):
+        with pytest.raises(Exception, match=r"compose\.yaml:\d+:.*settle the warnings above"):
             load()
         Path("compose.yaml").write_text(re.sub(r"(?m)^x-unsettled: .*\n", "", text))
     return places
@@ -235,8 +235,11 @@ def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
         (server("\nnew Database('a/x.db')\nnew Database('b/x.db')", "sqlite3"), ["main.js:2", "main.js:3"], True),
         (server("new Database('a.db')\nnew Database(join(root, 'b.db'))", "sqlite3"), ["main.js:2"], True),
         (django_with("ROOT / 'audit.db'"), ["shop/settings.py:13"], True),
-        (flask("", "UPLOAD_DIR = 'up'") | {"Dockerfile": "FROM python\nCMD a"}, ["Dockerfile"], False),
-        (server("fs.writeFileSync(a, b)", "next"), ["main.js:1"], False),
+        (flask("", "UPLOAD_DIR = 'up'") | {"Dockerfile": "FROM python\nCMD a"}, ["Dockerfile"] * 2, False),
+        (server("fs.writeFileSync(a, b)", "next"), ["Dockerfile", "main.js:1"], False),
+        (flask("", "NAME = 'a.db'\npeewee.SqliteDatabase(NAME)"), ["app.py:3"], True),
+        ({"Dockerfile": "FROM php:8-apache\nCOPY . /var/www"}, ["Dockerfile"], False),
+        ({"Dockerfile": "FROM nginx:1\nCOPY . /var/www"}, [], False),
     ],
 )
 def test_a_write_without_a_known_place_stops_a_deployment_or_fails(run, files, places, is_read_only):
@@ -257,12 +260,26 @@ def test_a_committed_database_can_fill_the_new_volume(run, files, name, in_volum
     write_project(Path.cwd(), {name: "rows", "unused.db": "rows"})
     git("add", ".")
     assert re.findall("`(COPY .*)`", run(files)) == [f'COPY --chown=1000:1000 ["first-db.db", "/data/{in_volume}"]']
-    assert is_shipped("first-db.db")
+    assert is_shipped("first-db.db") and name in settle()
 
 
 def test_a_place_below_tmp_lasts_with_an_own_dockerfile_too(run):
     run(flask("", "UPLOAD_DIR = '/tmp/up'") | {"Dockerfile": "FROM python\nCOPY . .\nCMD flask run\n"})
+    settle()
     assert [mount.target for mount in load()["web"].volumes] == ["/tmp"]
+
+
+@pytest.mark.parametrize(
+    ("files", "place"),
+    [
+        (DJANGO | {"shop/more.py": "DEBUG = True"}, "shop/more.py:1"),
+        (DJANGO | {"shop/more.py": "ALLOWED_HOSTS = []"}, "shop/more.py:1"),
+        (server("app.listen(3000, 'localhost')"), "main.js:1"),
+    ],
+)
+def test_a_site_that_would_leak_or_refuse_its_visitors_is_not_deployed(run, files, place):
+    run(files)
+    assert settle() == [place]
 
 
 def test_djangos_other_databases_are_named(run):
@@ -343,6 +360,7 @@ def test_it_says_what_it_could_not_tell(run, files, words):
 def test_an_own_dockerfile_is_used_as_it_is(run):
     dockerfile = "FROM python:3 AS a\r\nexpose 80/tcp\r\nFROM b AS c\r\nEXPOSE 1\r\nFROM a\r\nCOPY . .\r\nENTRYPOINT x"
     run(FASTAPI | {"Containerfile": dockerfile, ".env": ""})
+    assert settle() == ["Containerfile"]
     services = load()
     assert [(port.published, port.target) for port in services["web"].ports] == [("8000", 80)]
     assert services["web"].build.dockerfile == "Containerfile" and not os.path.exists("Dockerfile")

@@ -50,9 +50,10 @@ class Application(Struct, kw_only=True):
         upload_settings: the names of the settings whose directories for uploads have a volume.
         sqlite_files: where in the volumes its SQLite databases are.
         committed_databases: the SQLite files in git that the source names.
+        is_static: whether it only serves the files of its image.
         scratch: the directories besides /tmp in which the server itself writes, or None if that is unknown.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
-        unplaced: where it may store files outside its volumes. Nothing runs until the user has settled those.
+        unsettled: what may lose data, leak it or keep visitors out. Nothing runs until the user has seen to those.
     """
 
     description: str
@@ -73,10 +74,11 @@ class Application(Struct, kw_only=True):
     upload_settings: set[str] = set()
     sqlite_files: list[str] = []
     committed_databases: list[str] = []
+    is_static: bool = False
     scratch: list[str] | None = None
     notes: list[Finding] = []
     dockerfile_notes: list[Finding] = []
-    unplaced: list[Finding] = []
+    unsettled: list[Finding] = []
 
     @property
     def production_sources(self) -> Sources:
@@ -93,8 +95,8 @@ class Application(Struct, kw_only=True):
     def note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.notes.append(Finding(Severity.WARNING, message, at, remedy))
 
-    def note_unplaced(self, message: str, remedy: str, at: str | None) -> None:
-        self.unplaced.append(Finding(Severity.WARNING, message, at, remedy))
+    def note_unsettled(self, message: str, remedy: str, at: str | None) -> None:
+        self.unsettled.append(Finding(Severity.WARNING, message, at, remedy))
 
     def dockerfile_note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.dockerfile_notes.append(Finding(Severity.WARNING, message, at, remedy))
@@ -136,7 +138,7 @@ def matched_line(match: re.Match[str]) -> str:
 def find_port(application: Application, fixed: str, reads_variable: str) -> None:
     """Set the port to the one that the source fixes, unless the source takes it from `PORT`."""
     for at, _ in search(application.sources, r"""(?i)listen\w*\([^\n]*?["'](localhost|127\.0\.0\.1)["':]"""):
-        application.note("no request reaches a container's loopback address", "listen on 0.0.0.0", at)
+        application.note_unsettled("no request reaches a container's loopback address", "listen on 0.0.0.0", at)
     if any(search(application.sources, reads_variable)):
         return
     ports = (int(match["port"]) for _, match in search(application.sources, fixed))

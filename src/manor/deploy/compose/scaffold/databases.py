@@ -23,14 +23,8 @@ _PARTS: Final = {
     "password": "PASSWORD|PASS",
     "name": "NAME|DB|DATABASE|DBNAME",
 }
-_SQLITE_USE: Final = (
-    r"""sqlite(\+\w+)?:///|backends\.sqlite3|= *"sqlite"|sqlite3?\.connect\(|(?:node|bun):sqlite|\.sqlite3?["'`]"""
-)
 SQLITE_SUFFIX: Final = "(?:db|sqlite3?)"
 _SQLITE_NAME: Final = rf"""(?<![\w.-])(?!django\.)([\w.-]+\.{SQLITE_SUFFIX})["'`]"""
-_SQLITE_DRIVERS: Final = {
-    "better-sqlite3", "sqlite3", "github.com/mattn/go-sqlite3", "modernc.org/sqlite", "gorm.io/driver/sqlite",
-}  # fmt: skip
 
 
 class Server(Struct, frozen=True, kw_only=True):
@@ -163,13 +157,14 @@ def has_database_driver(application: Application) -> bool:
 
 def place_sqlite(application: Application, variables: Mapping[str, Variable]) -> dict[str, str]:
     """Give an SQLite database a volume, and return the variables that lead there."""
-    at, match = next(search(application.sources, _SQLITE_USE), (None, None))
-    if at is None and not application.dependencies & _SQLITE_DRIVERS:
+    at, _ = next(search(application.sources, "(?i)sqlite"), (None, None))
+    if at is None and not any("sqlite" in name for name in application.dependencies):
         return {}
     values = {}
     if not application.sqlite_files:
-        scheme = "file:" if "@prisma/client" in application.dependencies else ""
-        scheme = f"sqlite{match[1] or ''}:///" if match and application.client == "python" else scheme
+        scheme = "file:" if application.dependencies & {"@prisma/client", "@libsql/client"} else ""
+        if application.client == "python":
+            scheme = next((url[0] for _, url in search(application.sources, r"sqlite(\+\w+)?:///")), "sqlite:///")
         urls = (name for name, part in _find_parts(_SQL, variables).items() if part == "url")
         values = dict.fromkeys(urls, f"{scheme}{_CHOSEN_FILE}")
         paths = (name for name in variables if re.fullmatch(rf"({_SQL}|SQLITE)_(PATH|FILE)", name))
@@ -187,7 +182,7 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
     is_default = kept and values and len(set(others.values())) == 1
     for place in () if is_default else others or [at] * (not kept):
         message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
-        application.note_unplaced(message, MOVE_TO_DATA, place)
+        application.note_unsettled(message, MOVE_TO_DATA, place)
     return values if kept else {}
 
 
@@ -200,7 +195,7 @@ def _note_committed_databases(application: Application, *, is_chosen: bool) -> N
             place = _CHOSEN_FILE if is_chosen else places.get(file.name, f"{DATA}/{file.name}")
             copy = f"COPY --chown=1000:1000 {json_form([seed, place])}"
             remedy = f"to start with its rows, copy it to {seed}, and end the Dockerfile with `{copy}`"
-            application.note("a new volume would start without this committed database", remedy, str(file))
+            application.note_unsettled("a new volume would start without this committed database", remedy, str(file))
 
 
 def _find_parts(prefixes: str, variables: Mapping[str, Variable]) -> dict[str, str]:

@@ -40,10 +40,7 @@ from manor.vagga.inputs.file_digests import ProjectFiles
 COMPOSE_FILE: Final = "compose.yaml"
 _HEADER: Final = "# `manor up` or `docker compose up` runs this on your machine, and `manor deploy` on the cluster.\n"
 _VOLUMES_COMMENT: Final = "# Files that `web` writes need one of its `volumes` to outlast a deployment.\n"
-_UNSETTLED: Final = (
-    "x-unsettled: ${UNSETTLED:?files of the places above may get lost; give those that must last a volume, and delete"
-    " this line}\n"
-)
+_UNSETTLED: Final = "x-unsettled: ${UNSETTLED:?settle the warnings above this line, and delete it}\n"
 _QUEUES: Final = {"celery", "rq", "dramatiq", "huey", "arq", "bull", "bullmq", "github.com/hibiken/asynq"}
 
 
@@ -94,7 +91,7 @@ def generate(root: Path) -> Scaffold:
     parts = [server.title for server in servers] + ["SQLite"] * bool(application.sqlite_files)
     description = ", ".join([application.description, *parts, *["migrations"] * bool(application.migration)])
     private_files = _new_env_files(root, application, env_files)
-    notes = [*application.dockerfile_notes, *application.notes, *application.unplaced]
+    notes = [*application.dockerfile_notes, *application.notes, *application.unsettled]
     return Scaffold(description, additions, private_files, files, notes)
 
 
@@ -206,8 +203,8 @@ def _format_compose_file(
         if (names := [*one.private, *(variable.name for variable in one.missing)])
     ]
     comments += [_VOLUMES_COMMENT] * bool(application.sources)
-    comments += [f"# {visible(str(note))}\n" for note in application.unplaced]
-    comments += [_UNSETTLED] * bool(application.unplaced)
+    comments += [f"# {visible(str(note))}\n" for note in application.unsettled]
+    comments += [_UNSETTLED] * bool(application.unsettled)
     return "".join([_HEADER, *comments, dump(_escaped(_without_empty(document)))])
 
 

@@ -14,6 +14,7 @@ from manor.vagga.inputs.applications import DOCKERFILES
 from manor.vagga.inputs.dockerfile_syntax import BuildSetting, StageLine, read_dockerfile
 
 _CLIENTS: Final[dict[str, Client]] = {"python": "python", "node": "node", "alpine": "wget", "busybox": "wget"}
+_WEB_SERVER: Final = r"(nginx|httpd|caddy)\b"
 _MIGRATES: Final = r"\bmigrate\b|\b(db|alembic) upgrade\b"
 
 
@@ -39,7 +40,7 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
         environment=found.environment,
         service=found.service,
         notes=found.notes,
-        unplaced=found.unplaced,
+        unsettled=found.unsettled,
     )
     parsed = read_dockerfile(read_text(root / file), file, None, {}, BuildSetting())
     if parsed.problem is not None:
@@ -61,7 +62,8 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
     base = final.partition("\n")[0]
     if re.search(r"\b(python|node)\b", base) and not re.search(r"(?im)^(CMD|ENTRYPOINT)\b", final):
         application.note("could not tell what starts the server", "add `command` to `web` in compose.yaml", file)
-    if exposed or re.search(r"\b(nginx|httpd|caddy)\b", base):
+    application.is_static = bool(re.search(rf"(?i)^FROM +(--\S+ +)*(\S+/)?{_WEB_SERVER}", base))
+    if exposed or re.search(rf"\b{_WEB_SERVER}", base):
         application.port = int(exposed[-1]) if exposed else 80
     else:
         message = f"could not tell the server's port, and chose {application.port}"
@@ -78,7 +80,7 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
         _keep_migration(application, found, root / context, file, final)
     for path in (path for path in found.volumes.values() if not is_below(path, [DATA, TMP])):
         message = f"could not tell where the image has the directory `{os.path.basename(path)}`"
-        application.note_unplaced(message, "mount a volume there in compose.yaml", file)
+        application.note_unsettled(message, "mount a volume there in compose.yaml", file)
     return application
 
 

@@ -226,7 +226,7 @@ def _keep_django_files(application: Application) -> list[str]:
             application.upload_settings.add("MEDIA_ROOT")
         else:
             remedy = "mount a volume there in compose.yaml"
-            application.note_unplaced("could not tell where uploads are stored", remedy, at)
+            application.note_unsettled("could not tell where uploads are stored", remedy, at)
     if application.sqlite_files:
         return []
     if has_database_driver(application) and any(search(application.sources, r"DATABASE_URL|dj_database_url|env\.db")):
@@ -243,7 +243,7 @@ def _serve_django(application: Application, server: list[str]) -> list[str]:
         r"^ALLOWED_HOSTS *= *\[(?![^\]]*[*(])": "Django refuses requests for other domains than these",
     }.items():
         for at, _ in search(settings, pattern):
-            application.note(problem, "read it from a variable, and set that in web.env", at)
+            application.note_unsettled(problem, "read it from a variable, and set that in web.env", at)
     if "whitenoise" in application.dependencies and any(search(settings, r"^STATIC_ROOT *=")):
         names = {match[1] for _, match in search(settings, rf"^STATIC_ROOT *= *(?:{_SETTING})?")}
         paths = sorted(os.path.normpath(os.path.join("/app", application.directory, name or "")) for name in names)

@@ -123,11 +123,15 @@ def guard_other_writes(application: Application) -> None:
         temporary = [] if TMP in application.volumes.values() else [TMP]
         own = (f"{path}:uid=1000,gid=1000" for path in application.scratch)
         application.service |= {"read_only": True, "tmpfs": [*temporary, *own]}
+    elif not application.is_static:
+        message = "could not tell all the places in which this image stores files, and only those in a volume last"
+        remedy = "mount a volume on each directory with a database, uploads or other data"
+        application.note_unsettled(message, remedy, application.build.get("dockerfile", "Dockerfile"))
     writes = search(application.sources, _WRITE if application.upload_settings else f"{_WRITE}|{_UPLOAD}")
     places = dict.fromkeys(at for at, match in writes if not _names_volume(application, matched_line(match)))
     for at in list(places)[:_PLACES_MAX]:
         message = "could not tell where this writes files, and only those in a volume last"
-        application.note_unplaced(message, f"unless that place has a volume, {MOVE_TO_DATA}", at)
+        application.note_unsettled(message, f"unless that place has a volume, {MOVE_TO_DATA}", at)
 
 
 def _names_volume(application: Application, line: str) -> bool:
