@@ -52,7 +52,7 @@ def test_a_query_is_checked_without_re2(tmp_path, pattern, is_valid):
 
 
 def test_a_compose_file_is_written_and_resolved(tmp_path):
-    (tmp_path / "Dockerfile").write_text("FROM scratch\nEXPOSE 80\n")
+    (tmp_path / "Dockerfile").write_text("FROM nginx\nEXPOSE 80\n")
     assert "wrote: compose.yaml" in run(tmp_path, "manor", "init").stdout
     assert "build:" in run(tmp_path, "manor", "config").stdout
 

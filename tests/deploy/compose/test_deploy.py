@@ -371,6 +371,9 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
         return any(one["hosts"][1:] for one in volume["backups"]) and volume["node"]
 
     manor("init")
+    assert "settle the warnings" in manor("deploy", status=1)
+    compose = project / "compose.yaml"
+    compose.write_text(re.sub(r"x-unsettled: .*\n", "", compose.read_text()))
     manor("deploy")
     serves("node1", "http://any:8000", "first")
     assert re.search(r"compose.yaml:\d+:\d+: port 8000 is taken: app/web", manor("deploy", "-p", "copy", status=1))
