@@ -46,7 +46,7 @@ def load():
 def settle():
     """Delete the line that stops a deployment, and return the places that it was about."""
     text = Path("compose.yaml").read_text()
-    places = re.findall(r"(?m)^# warning: (\S+): ", text)
+    places = re.findall(r"(?m)^# warning: (?:(\S+): )?", text)
     if places:
         with pytest.raises(Exception, match=r"compose\.yaml:\d+:.*settle the warnings above"):
             load()
@@ -176,6 +176,9 @@ def test_sqlite_and_uploads_get_volumes(run):
     assert services["web"].environment["DEBUG"] == "False" and not is_shipped("db.sqlite3")
 
 
+WITHOUT_MEDIA = DJANGO | {"shop/settings.py": DJANGO["shop/settings.py"].replace("MEDIA_ROOT", "OTHER")}
+
+
 def django_with(name):
     more = f"        DATABASES |= {{'audit': {{'ENGINE': 'django.db.backends.sqlite3', 'NAME': {name}}}}}\n"
     return DJANGO | {"shop/settings.py": DJANGO["shop/settings.py"].rstrip(" ") + more}
@@ -211,7 +214,7 @@ def server(source, *dependencies):
         (server("const uploadDir = 'up'\nfs.writeFileSync(join(uploadDir, name), a)"), {"/app/up"}, ""),
         (flask("", "FILE = '/var/a/a.db'\nsqlite3.connect(FILE)"), {"/data"}, "ln -s /data/a.db /var/a/a.db"),
         (django_with("BASE_DIR / 'audit.db'"), {"/data", "/app/uploads"}, "ln -s /data/audit.db audit.db"),
-        (DJANGO | {"shop/settings.py": "MEDIA_ROOT = '/srv/a/media/'\n"}, {"/srv/a/media"}, ""),
+        (DJANGO | {"shop/prod.py": "MEDIA_ROOT = '/srv/a/up/'\n"}, {"/data", "/app/uploads", "/srv/a/up"}, ""),
     ],
 )
 def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
@@ -229,16 +232,17 @@ def test_what_the_source_writes_gets_a_volume(run, files, targets, link):
         (server("const multer = require('multer')\nmulter({ dest })\nmulter()", "multer"), ["main.js:2"], True),
         (server("require('multer').diskStorage(options)", "multer"), ["main.js:1"], True),
         (server("new Store({ filename })"), [], True),
-        (DJANGO | {"shop/settings.py": "", "shop/models.py": "a = models.FileField()"}, ["shop/models.py:1"], True),
+        (WITHOUT_MEDIA | {"shop/models.py": "a = models.FileField()"}, ["shop/models.py:1"], True),
         (server("multer({ dest: 'tmp/' })\nfs.renameSync(a, join(root, 'up'))", "multer"), ["main.js:2"], True),
         (server("require('node:sqlite')\nnew DatabaseSync(file)"), ["main.js:1"], True),
         (server("\nnew Database('a/x.db')\nnew Database('b/x.db')", "sqlite3"), ["main.js:2", "main.js:3"], True),
         (server("new Database('a.db')\nnew Database(join(root, 'b.db'))", "sqlite3"), ["main.js:2"], True),
         (django_with("ROOT / 'audit.db'"), ["shop/settings.py:13"], True),
-        (flask("", "UPLOAD_DIR = 'up'") | {"Dockerfile": "FROM python\nCMD a"}, ["Dockerfile"] * 2, False),
+        (flask("", "UPLOAD_DIR = 'up'") | {"Dockerfile": "FROM python\nCMD a"}, ["Dockerfile"] * 2, True),
         (server("fs.writeFileSync(a, b)", "next"), ["Dockerfile", "main.js:1"], False),
         (flask("", "NAME = 'a.db'\npeewee.SqliteDatabase(NAME)"), ["app.py:3"], True),
-        ({"Dockerfile": "FROM php:8-apache\nCOPY . /var/www"}, ["Dockerfile"], False),
+        ({"Dockerfile": "FROM php:8-apache\nCOPY . /var/www"}, ["Dockerfile"], True),
+        (flask("", "N = 'a.db'") | {"alembic.ini": "url = sqlite:///./a.db\n"}, ["alembic.ini:1", "app.py:3"], True),
         ({"Dockerfile": "FROM nginx:1\nCOPY . /var/www"}, [], False),
     ],
 )
@@ -274,12 +278,19 @@ def test_a_place_below_tmp_lasts_with_an_own_dockerfile_too(run):
     [
         (DJANGO | {"shop/more.py": "DEBUG = True"}, "shop/more.py:1"),
         (DJANGO | {"shop/more.py": "ALLOWED_HOSTS = []"}, "shop/more.py:1"),
+        (DJANGO | {"shop/more.py": "env.list('ALLOWED_HOSTS', default=[])"}, "shop/more.py:1"),
         (server("app.listen(3000, 'localhost')"), "main.js:1"),
+        (DJANGO | {"shop/settings.py": ""}, ""),  # nothing would create its tables
     ],
 )
 def test_a_site_that_would_leak_or_refuse_its_visitors_is_not_deployed(run, files, place):
     run(files)
     assert settle() == [place]
+
+
+def test_a_site_that_accepts_every_domain_keeps_doing_so(run):
+    run(DJANGO | {"shop/more.py": "env.list('ALLOWED_HOSTS', default=['*'])"})
+    assert "ALLOWED_HOSTS" not in load()["web"].environment
 
 
 def test_djangos_other_databases_are_named(run):

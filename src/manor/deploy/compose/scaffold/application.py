@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,7 +20,7 @@ from manor.vagga.inputs.applications import source_files
 PORT: Final = 8000
 DATA: Final = "/data"
 TMP: Final = "/tmp"
-MOVE_TO_DATA: Final = f"have the code write below {DATA}, and mount the volume `data:{DATA}` in compose.yaml"
+MOVE_TO_DATA: Final = f"have the code write below {DATA}, and mount `data:{DATA}`, a volume that starts empty"
 _SOURCE_DEPTH: Final = 8
 _SOURCE_BYTES_MAX: Final = 256 * 1024
 _NOT_SERVED: Final = re.compile(
@@ -86,16 +87,17 @@ class Application(Struct, kw_only=True):
         return {path: text for path, text in self.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
 
     def keep(self, directory: str, name: str) -> None:
-        """Mount the volume `name` on a directory, unless one is there. All that is below DATA shares one volume."""
+        """Mount a volume on a directory, unless one is there. All that is below DATA shares one volume."""
         if is_below(directory, [DATA]):
             directory, name = DATA, "data"
         if directory not in self.volumes.values():
-            self.volumes[name] = directory
+            names = (f"{name}{number if number > 1 else ''}" for number in itertools.count(1))
+            self.volumes[next(one for one in names if one not in self.volumes)] = directory
 
     def note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.notes.append(Finding(Severity.WARNING, message, at, remedy))
 
-    def note_unsettled(self, message: str, remedy: str, at: str | None) -> None:
+    def note_unsettled(self, message: str, remedy: str, at: str | None = None) -> None:
         self.unsettled.append(Finding(Severity.WARNING, message, at, remedy))
 
     def dockerfile_note(self, message: str, remedy: str, at: str | None = None) -> None:

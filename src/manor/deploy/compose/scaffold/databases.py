@@ -24,7 +24,7 @@ _PARTS: Final = {
     "name": "NAME|DB|DATABASE|DBNAME",
 }
 SQLITE_SUFFIX: Final = "(?:db|sqlite3?)"
-_SQLITE_NAME: Final = rf"""(?<![\w.-])(?!django\.)([\w.-]+\.{SQLITE_SUFFIX})["'`]"""
+_SQLITE_NAME: Final = rf"""(?<![\w.-])(?!django\.)((?<=/)[\w.-]+\.{SQLITE_SUFFIX}$|[\w.-]+\.{SQLITE_SUFFIX}(?=["'`]))"""
 
 
 class Server(Struct, frozen=True, kw_only=True):

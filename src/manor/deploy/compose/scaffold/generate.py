@@ -140,7 +140,7 @@ def _review_migration(application: Application, *, has_database: bool) -> None:
     if application.migration and not has_database:
         [command] = application.migration.values()
         message = f"could not tell which database `{' '.join(command)}` migrates, so nothing runs it"
-        application.note(message, "add the database, and name the command in `x-manor.before-deploy`")
+        application.note_unsettled(message, "give the database a place, and add the command as `x-manor.before-deploy`")
         application.migration = {}
     elif has_database and not application.migration and application.dockerfile:
         remedy = "if the application does not create its own tables, create them once with `manor run web COMMAND`"

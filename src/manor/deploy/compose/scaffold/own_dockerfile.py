@@ -63,6 +63,11 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
     if re.search(r"\b(python|node)\b", base) and not re.search(r"(?im)^(CMD|ENTRYPOINT)\b", final):
         application.note("could not tell what starts the server", "add `command` to `web` in compose.yaml", file)
     application.is_static = bool(re.search(rf"(?i)^FROM +(--\S+ +)*(\S+/)?{_WEB_SERVER}", base))
+    if not application.is_static:
+        application.scratch = []
+        message = "could not tell where this image writes files, so the server is `read_only`"
+        remedy = "mount a volume on each directory with data, and add those with other files to `tmpfs`"
+        application.note_unsettled(message, remedy, file)
     if exposed or re.search(rf"\b{_WEB_SERVER}", base):
         application.port = int(exposed[-1]) if exposed else 80
     else:
@@ -127,4 +132,4 @@ def _keep_migration(application: Application, found: Application, context: Path,
         application.migration = {"entrypoint" if "ENTRYPOINT" in start.upper() else "command": command}
     else:
         message = f"could not tell whether the image can run `{' '.join(command)}`"
-        application.note(message, "if it can, add that to `web` as `x-manor.before-deploy`", file)
+        application.note_unsettled(message, "if it can, add that to `web` as `x-manor.before-deploy`", file)

@@ -55,7 +55,7 @@ def detect_python(files: ProjectFiles) -> Application | None:
     application = Application(
         description=f"{found.framework} project",
         directory=directory,
-        sources=read_sources(files.root, directory, ".py"),
+        sources=read_sources(files.root, directory, ".py", "alembic.ini"),
         client="python",
         scratch=[],
         # Without this, gunicorn and uvicorn ignore the ingress's X-Forwarded-Proto, and Django rejects forms.

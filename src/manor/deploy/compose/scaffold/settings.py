@@ -67,7 +67,7 @@ def _public_value(application: Application, variable: Variable) -> str | None:
         modules = (os.path.relpath(path, application.directory).removesuffix(".py") for path in production)
         return next((module.replace("/", ".") for module in modules), None)
     if name.endswith("ALLOWED_HOSTS") and variable.default != "*":
-        application.note("could not tell the site's domain", f"add it to {name} in compose.yaml", variable.at)
+        application.note_unsettled("could not tell the site's domain", f"add it to {name} in compose.yaml", variable.at)
         return "localhost"
     if re.fullmatch(r"(\w+_)?DEBUG", name):
         # Some code takes any text for true, so the variable stays unset wherever that means off.

@@ -132,4 +132,6 @@ def _dotted(node: ast.expr) -> str:
 
 
 def _literal(node: ast.expr | None) -> str:
+    if isinstance(node, ast.List):
+        return ",".join(map(_literal, node.elts))
     return str(node.value) if isinstance(node, ast.Constant) and node.value is not None else ""

@@ -63,8 +63,8 @@ def _keep_uploads(application: Application, tracked: Sequence[str], workdir: str
         if not is_below(workdir, [path]):
             application.upload_settings.add(match.groupdict().get("name", "multer"))
             uploads = sorted({*uploads, path})
-    for number, path in enumerate(uploads, 1):
-        application.keep(path, f"uploads{number if number > 1 else ''}")
+    for path in uploads:
+        application.keep(path, "uploads")
     for file in tracked:
         if is_below(f"{workdir}/{file}", uploads) and not posixpath.basename(file).startswith("."):
             message = "this is in the volume for uploads, so only the first deployment delivers it"
@@ -126,7 +126,7 @@ def guard_other_writes(application: Application) -> None:
     elif not application.is_static:
         message = "could not tell all the places in which this image stores files, and only those in a volume last"
         remedy = "mount a volume on each directory with a database, uploads or other data"
-        application.note_unsettled(message, remedy, application.build.get("dockerfile", "Dockerfile"))
+        application.note_unsettled(message, remedy, "Dockerfile")
     writes = search(application.sources, _WRITE if application.upload_settings else f"{_WRITE}|{_UPLOAD}")
     places = dict.fromkeys(at for at, match in writes if not _names_volume(application, matched_line(match)))
     for at in list(places)[:_PLACES_MAX]:
