@@ -387,9 +387,10 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
     (project / "page").write_text("first")
 
     (project / "notes.yaml").write_text(NOTES)
-    manor("deploy", "-f", "compose.yaml", "-f", "notes.yaml")
+    files = "-f", "compose.yaml", "-f", "notes.yaml"
+    manor("deploy", *files)
     holder = wait_until(backed_up, "a backup on two nodes", within_s=180, tolerate=NODE_ERRORS)
-    refusal = manor("deploy", "--backup", status=1)
+    refusal = manor("deploy", *files, "--backup", status=1)
     assert f"not enabled on {holder}" in refusal and "build:" not in refusal
     edge, other = (name for name in cluster.names if name != holder)
     cluster.run(edge, "sh", "-ec", 'mkdir -p "$0"; echo "edge: true" > "$0/labels.yaml"', "/etc/verwalter/machine")
