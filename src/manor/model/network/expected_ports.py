@@ -58,7 +58,7 @@ class ExpectedPorts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             return f"listens on port {_listed(local)} only at localhost; make it listen on 0.0.0.0"
         fault = f"listens on port {_listed(ports.reachable)}, not on {_listed(missing)}"
         if set(missing).isdisjoint(self.inherited):
-            return f"{fault}; correct the port in its `ports`, domains or settings"
+            return f"{fault}; correct the port in its `ports`, domains, health check or settings"
         return f"{fault} as before; if that is intended, name only the new port in its `expose`, `ports` and domains"
 
     def _has_moved(self, closed: set[int], ports: ListeningPorts) -> bool:

@@ -147,7 +147,7 @@ def find_port(application: Application, fixed: str, reads_variable: str) -> None
     if port := next((port for port in ports if 0 < port < 65536), None):
         application.port = port
     else:
-        remedy = "listen on $PORT, or correct the port in compose.yaml"
+        remedy = "listen on $PORT, or correct `ports` and `healthcheck` in compose.yaml"
         application.dockerfile_note("could not tell the server's port", remedy)
 
 

@@ -66,7 +66,7 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
     if not application.is_static:
         application.scratch = []
         message = "could not tell where this image writes files, so the server is `read_only`"
-        remedy = "mount a volume on each directory with data, and add those with other files to `tmpfs`"
+        remedy = "keep data in directories without code, and mount a volume on each; add those of caches to `tmpfs`"
         application.note_unsettled(message, remedy, file)
     if exposed or re.search(rf"\b{_WEB_SERVER}", base):
         application.port = int(exposed[-1]) if exposed else 80

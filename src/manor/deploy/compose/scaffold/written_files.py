@@ -125,7 +125,7 @@ def guard_other_writes(application: Application) -> None:
         application.service |= {"read_only": True, "tmpfs": [*temporary, *own]}
     elif not application.is_static:
         message = "could not tell all the places in which this image stores files, and only those in a volume last"
-        remedy = "mount a volume on each directory with a database, uploads or other data"
+        remedy = "keep data in directories without code, and mount a volume on each"
         application.note_unsettled(message, remedy, "Dockerfile")
     writes = search(application.sources, _WRITE if application.upload_settings else f"{_WRITE}|{_UPLOAD}")
     places = dict.fromkeys(at for at, match in writes if not _names_volume(application, matched_line(match)))
