@@ -134,8 +134,8 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         manor("deploy", "--yes")
         manor("backup", "now", "shop")
         assert f"on {new}'s own disk" in manor("volumes")  # this node is also the repository's server
-        plan = manor("backup", "restore", "shop/data", "--dry-run", status=1)
-        assert "replaces: the live copy" in plan and "unless it is gone, the workers" in plan
+        plan = user.complete(project, "backup", "restore", "shop/data", "--dry-run", status=1)
+        assert "replaces: the live copy" in plan.stdout and "unless it is gone, the workers" in plan.stderr
         in_db("test ! -e /data/note")
         manor("backup", "restore", "shop", "--yes")
         assert in_db("ls /site") == "index"
