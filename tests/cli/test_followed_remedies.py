@@ -205,6 +205,10 @@ def test_a_deployment_without_a_project_goes_on_after_init(shop):
     Path("Dockerfile").write_text('FROM scratch\nEXPOSE 80\nCMD ["/app"]\n')
     assert shop.manor("deploy -p shop") != 0
     assert shop.manor(shop.printed("run `manor (.*?)`")) == 0, shop.output
+    assert shop.manor("deploy -p shop") != 0
+    lines = Path("compose.yaml").read_text().splitlines(keepends=True)
+    del lines[int(shop.printed(r"compose.yaml:(\d+):.* and delete it")) - 1]
+    Path("compose.yaml").write_text("".join(lines))
     shop.manor("deploy -p shop")
     assert BUILDS in shop.output
 
