@@ -146,8 +146,9 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         # Going back rejects the later backup.
         earlier = json.loads(manor("backup", "list", "data", "--json"))[-2]["id"][:8]
         manor("backup", "now", "data")
-        manor("backup", "restore", "shop/data", "--snapshot", earlier)
-        assert f"from:     {earlier}" in manor("backup", "restore", "shop/data", "--dry-run")
+        manor("backup", "restore", "shop/data", "--snapshot", earlier, "--yes")  # it is the lost cluster's too
+        plan = user.complete(project, "backup", "restore", "shop/data", "--dry-run", status=1)
+        assert f"from:     {earlier}" in plan.stdout
 
         manor("volumes", "save", "shop/data", str(tmp_path / "saved.tar.gz"))
         assert in_db("cat /data/note") == "first"  # it runs again when the command returns
