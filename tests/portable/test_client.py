@@ -1,6 +1,7 @@
 """The commands on a computer without Linux, and what replaces dpkg there."""
 
 import itertools
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -52,8 +53,11 @@ def test_a_query_is_checked_without_re2(tmp_path, pattern, is_valid):
 
 
 def test_a_compose_file_is_written_and_resolved(tmp_path):
-    (tmp_path / "Dockerfile").write_text("FROM nginx\nEXPOSE 80\n")
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nEXPOSE 80\n")
     assert "wrote: compose.yaml" in run(tmp_path, "manor", "init").stdout
+    assert "settle the warnings" in run(tmp_path, "manor", "config").stderr
+    written = tmp_path / "compose.yaml"
+    written.write_text(re.sub(r"(?m)^x-unsettled: .*\n", "", written.read_text()))
     assert "build:" in run(tmp_path, "manor", "config").stdout
 
 

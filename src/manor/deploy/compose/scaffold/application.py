@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -15,6 +16,7 @@ from manor.config.errors import ManorError, visible
 from manor.config.files import decode_text, read_at_most
 from manor.config.findings import Finding, Severity
 from manor.deploy.compose.parser.model import Data
+from manor.host.lithos_files.field_types import is_below
 from manor.vagga.inputs.applications import source_files
 
 PORT: Final = 8000
@@ -27,6 +29,7 @@ _NOT_SERVED: Final = re.compile(
     r"(^|/)(test|__tests__|e2e|cypress|scripts|coverage|static|staticfiles|site-packages)/"
     r"|(^|/)(test_[^/]*|tests?\.py|conftest\.py|(playwright|jest|vitest)\.config\.\w+)$|[._](test|spec|min)\.\w+$"
 )
+_COMMENT: Final = re.compile(r"\s*(#|//|\* )")
 
 Sources = Mapping[str, str]
 Client = Literal["python", "node", "wget"]
@@ -51,8 +54,8 @@ class Application(Struct, kw_only=True):
         upload_settings: the names of the settings whose directories for uploads have a volume.
         sqlite_files: where in the volumes its SQLite databases are.
         committed_databases: the SQLite files in git that the source names.
-        is_static: whether it only serves the files of its image.
-        scratch: the directories besides /tmp in which the server itself writes, or None if that is unknown.
+        has_known_writes: whether its source shows where it stores files.
+        scratch: the directories besides /tmp in which the server itself writes, or None to leave it writable.
         notes, dockerfile_notes: what could not be told. The second are only about the new Dockerfile.
         unsettled: what may lose data, leak it or keep visitors out. Nothing runs until the user has seen to those.
     """
@@ -75,7 +78,7 @@ class Application(Struct, kw_only=True):
     upload_settings: set[str] = set()
     sqlite_files: list[str] = []
     committed_databases: list[str] = []
-    is_static: bool = False
+    has_known_writes: bool = True
     scratch: list[str] | None = None
     notes: list[Finding] = []
     dockerfile_notes: list[Finding] = []
@@ -86,9 +89,17 @@ class Application(Struct, kw_only=True):
         """The sources without the settings for development."""
         return {path: text for path, text in self.sources.items() if not re.search(r"(dev|local)\w*\.py$", path)}
 
+    @property
+    def dockerfile_path(self) -> str:
+        return os.path.normpath(Path(self.build.get("context", "."), self.build.get("dockerfile", "Dockerfile")))
+
+    def is_kept(self, path: str) -> bool:
+        """Return whether a volume holds this path."""
+        return any(is_below(path, directory) for directory in self.volumes.values())
+
     def keep(self, directory: str, name: str) -> None:
         """Mount a volume on a directory, unless one is there. All that is below DATA shares one volume."""
-        if is_below(directory, [DATA]):
+        if is_below(directory, DATA):
             directory, name = DATA, "data"
         if directory not in self.volumes.values():
             names = (f"{name}{number if number > 1 else ''}" for number in itertools.count(1))
@@ -102,11 +113,6 @@ class Application(Struct, kw_only=True):
 
     def dockerfile_note(self, message: str, remedy: str, at: str | None = None) -> None:
         self.dockerfile_notes.append(Finding(Severity.WARNING, message, at, remedy))
-
-
-def is_below(path: str, directories: Iterable[str]) -> bool:
-    """Return whether a path is one of these directories, or is in one."""
-    return any(map(Path(path).is_relative_to, directories))
 
 
 def read_sources(root: Path, directory: str, *suffixes: str) -> dict[str, str]:
@@ -123,18 +129,20 @@ def read_text(path: Path) -> str:
 
 def search(sources: Sources, pattern: str) -> Iterator[tuple[str, re.Match[str]]]:
     """Yield each match outside a comment line, after its place as `FILE:LINE`."""
+    return ((at, match) for at, match, _ in search_lines(sources, pattern))
+
+
+def search_lines(sources: Sources, pattern: str) -> Iterator[tuple[str, re.Match[str], str]]:
+    """Yield what `search` does, and the line in which the match starts."""
     for path, text in sources.items():
+        lines = enumerate(text.split("\n"), 1)
+        end = 0
         for match in re.finditer(pattern, text, re.MULTILINE):
-            if not matched_line(match).lstrip().startswith(("#", "//", "* ")):
-                line = text.count("\n", 0, match.start()) + 1
-                yield f"{path}:{line}", match
-
-
-def matched_line(match: re.Match[str]) -> str:
-    """Return the whole line in which a match starts."""
-    text = match.string
-    end = text.find("\n", match.start())
-    return text[text.rfind("\n", 0, match.start()) + 1 : end if end >= 0 else None]
+            while end <= match.start():
+                number, line = next(lines)
+                end += len(line) + 1
+            if not _COMMENT.match(line):
+                yield f"{path}:{number}", match, line
 
 
 def find_port(application: Application, fixed: str, reads_variable: str) -> None:

@@ -160,30 +160,37 @@ def place_sqlite(application: Application, variables: Mapping[str, Variable]) ->
     at, _ = next(search(application.sources, "(?i)sqlite"), (None, None))
     if at is None and not any("sqlite" in name for name in application.dependencies):
         return {}
-    values = {}
-    if not application.sqlite_files:
-        scheme = "file:" if application.dependencies & {"@prisma/client", "@libsql/client"} else ""
-        if application.client == "python":
-            scheme = next((url[0] for _, url in search(application.sources, r"sqlite(\+\w+)?:///")), "sqlite:///")
-        urls = (name for name, part in _find_parts(_SQL, variables).items() if part == "url")
-        values = dict.fromkeys(urls, f"{scheme}{_CHOSEN_FILE}")
-        paths = (name for name in variables if re.fullmatch(rf"({_SQL}|SQLITE)_(PATH|FILE)", name))
-        values |= dict.fromkeys(paths, _CHOSEN_FILE)
+    values = {} if application.sqlite_files else _sqlite_variables(application, variables)
     # The user of a project's own image may be unable to write to a new volume.
     if values and application.dockerfile:
         application.sqlite_files.append(_CHOSEN_FILE)
         application.keep(DATA, "data")
     _note_committed_databases(application, is_chosen=bool(values))
-    kept = {PurePosixPath(place).name for place in application.sqlite_files}
-    others = {
-        at: match[1] for at, match in search(application.production_sources, _SQLITE_NAME) if match[1] not in kept
-    }
-    # One name may be the variable's default.
-    is_default = kept and values and len(set(others.values())) == 1
-    for place in () if is_default else others or [at] * (not kept):
+    for place in _find_unkept_files(application, at, is_chosen=bool(values)):
         message = "could not tell how to put the SQLite file into a volume, without which it cannot last"
         application.note_unsettled(message, MOVE_TO_DATA, place)
-    return values if kept else {}
+    return values if application.sqlite_files else {}
+
+
+def _sqlite_variables(application: Application, variables: Mapping[str, Variable]) -> dict[str, str]:
+    """Return the values that lead the application's variables to a file in the volume."""
+    scheme = "file:" if application.dependencies & {"@prisma/client", "@libsql/client"} else ""
+    if application.client == "python":
+        scheme = next((url[0] for _, url in search(application.sources, r"sqlite(\+\w+)?:///")), "sqlite:///")
+    urls = (name for name, part in _find_parts(_SQL, variables).items() if part == "url")
+    paths = (name for name in variables if re.fullmatch(rf"({_SQL}|SQLITE)_(PATH|FILE)", name))
+    return dict.fromkeys(urls, f"{scheme}{_CHOSEN_FILE}") | dict.fromkeys(paths, _CHOSEN_FILE)
+
+
+def _find_unkept_files(application: Application, first_use: str | None, *, is_chosen: bool) -> list[str | None]:
+    """Return the places in the source that use an SQLite file which has no volume."""
+    kept = {PurePosixPath(place).name for place in application.sqlite_files}
+    names = search(application.production_sources, _SQLITE_NAME)
+    others = {at: match[1] for at, match in names if match[1] not in kept}
+    if not kept:
+        return [*others] or [first_use]
+    is_variables_default = is_chosen and len(set(others.values())) == 1
+    return [] if is_variables_default else [*others]
 
 
 def _note_committed_databases(application: Application, *, is_chosen: bool) -> None:

@@ -119,7 +119,8 @@ def detect_node(files: ProjectFiles) -> Application | None:
         # Prisma's config wants this variable, although `generate` connects to nothing.
         build.insert(0, f"RUN DATABASE_URL=unused prisma generate --schema {shlex.quote(f'./{schema}')}")
     application.client = "node"
-    application.scratch = None if "next" in packages else []
+    application.has_known_writes = "next" not in packages
+    application.scratch = [] if application.has_known_writes else None
     application.migration = _find_migration(application, files, scripts, schema)
     # As PID 1, Node.js would ignore the stop signal.
     application.service = {"init": True}

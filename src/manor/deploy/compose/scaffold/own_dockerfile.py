@@ -8,8 +8,9 @@ import re
 from pathlib import Path
 from typing import Final
 
-from manor.deploy.compose.scaffold.application import DATA, PORT, TMP, Application, Client, is_below, read_text
+from manor.deploy.compose.scaffold.application import DATA, PORT, TMP, Application, Client, read_text
 from manor.deploy.compose.stored_files import DOTENV, Checkout
+from manor.host.lithos_files.field_types import is_below
 from manor.vagga.inputs.applications import DOCKERFILES
 from manor.vagga.inputs.dockerfile_syntax import BuildSetting, StageLine, read_dockerfile
 
@@ -62,12 +63,8 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
     base = final.partition("\n")[0]
     if re.search(r"\b(python|node)\b", base) and not re.search(r"(?im)^(CMD|ENTRYPOINT)\b", final):
         application.note("could not tell what starts the server", "add `command` to `web` in compose.yaml", file)
-    application.is_static = bool(re.search(rf"(?i)^FROM +(--\S+ +)*(\S+/)?{_WEB_SERVER}", base))
-    if not application.is_static:
-        application.scratch = []
-        message = "could not tell where this image writes files, so the server is `read_only`"
-        remedy = "keep data in directories without code, and mount a volume on each; add those of caches to `tmpfs`"
-        application.note_unsettled(message, remedy, file)
+    if not re.search(rf"(?i)^FROM +(--\S+ +)*(\S+/)?{_WEB_SERVER}", base):
+        application.has_known_writes, application.scratch = False, []
     if exposed or re.search(rf"\b{_WEB_SERVER}", base):
         application.port = int(exposed[-1]) if exposed else 80
     else:
@@ -83,9 +80,10 @@ def use_own_dockerfile(root: Path, file: str, found: Application | None) -> Appl
         application.note("could not tell how to check this image's health", "add a `healthcheck` to compose.yaml", file)
     if found.migration:
         _keep_migration(application, found, root / context, file, final)
-    for path in (path for path in found.volumes.values() if not is_below(path, [DATA, TMP])):
-        message = f"could not tell where the image has the directory `{os.path.basename(path)}`"
-        application.note_unsettled(message, "mount a volume there in compose.yaml", file)
+    for path in found.volumes.values():
+        if not (is_below(path, DATA) or is_below(path, TMP)):
+            message = f"could not tell where the image has the directory `{os.path.basename(path)}`"
+            application.note_unsettled(message, "mount a volume there in compose.yaml", file)
     return application
 
 

@@ -247,7 +247,8 @@ def _serve_django(application: Application, server: list[str]) -> list[str]:
     if "whitenoise" in application.dependencies and any(search(settings, r"^STATIC_ROOT *=")):
         names = {match[1] for _, match in search(settings, rf"^STATIC_ROOT *= *(?:{_SETTING})?")}
         paths = sorted(os.path.normpath(os.path.join("/app", application.directory, name or "")) for name in names)
-        application.scratch = paths if all(names) else None
+        application.has_known_writes = all(names)
+        application.scratch = paths if application.has_known_writes else None
         # The settings may need variables that a build lacks, and this keeps COPY the last step.
         return ["sh", "-c", f"python manage.py collectstatic --noinput && exec {shlex.join(server)}"]
     for at, _ in search(settings, r"django\.contrib\.staticfiles[\"']"):

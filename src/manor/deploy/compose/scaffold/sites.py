@@ -35,7 +35,7 @@ def _needs_more(files: ProjectFiles) -> bool:
 
 
 def new_site(description: str) -> Application:
-    return Application(description=description, is_static=True, port=80, client="wget", health_path="/")
+    return Application(description=description, port=80, client="wget", health_path="/")
 
 
 def nginx_stage(source: str, *, fallback: str, stage: str | None = None) -> list[str]:

@@ -15,11 +15,11 @@ from manor.deploy.compose.scaffold.application import (
     MOVE_TO_DATA,
     TMP,
     Application,
-    is_below,
-    matched_line,
     search,
+    search_lines,
 )
 from manor.deploy.compose.scaffold.databases import SQLITE_SUFFIX, has_database_driver
+from manor.host.lithos_files.field_types import is_below
 
 # Only a literal that is used as it stands is certain to be the whole path.
 PATH: Final = r"(?:\./)?(?P<path>/?\w[\w.-]*(?:/\w[\w.-]*)*)"
@@ -56,17 +56,21 @@ def keep_written_files(application: Application, root: Path, workdir: str) -> li
 
 def _keep_uploads(application: Application, tracked: Sequence[str], workdir: str) -> list[str]:
     patterns = [_UPLOAD_SETTING, *[_MULTER_DIRECTORY] * ("multer" in application.dependencies)]
-    uploads: list[str] = []
-    for _, match in (found for pattern in patterns for found in search(application.sources, pattern)):
-        path = posixpath.join(workdir, match["path"])
-        # A volume around the code would keep its first version.
-        if not is_below(workdir, [path]):
-            application.upload_settings.add(match.groupdict().get("name", "multer"))
-            uploads = sorted({*uploads, path})
+    settings = {
+        (posixpath.join(workdir, match["path"]), match.groupdict().get("name", "multer"))
+        for pattern in patterns
+        for _, match in search(application.sources, pattern)
+    }
+    # A volume around the code would keep its first version.
+    settings = {(path, name) for path, name in settings if not is_below(workdir, path)}
+    application.upload_settings |= {name for _, name in settings}
+    uploads = sorted({path for path, _ in settings})
     for path in uploads:
         application.keep(path, "uploads")
     for file in tracked:
-        if is_below(f"{workdir}/{file}", uploads) and not posixpath.basename(file).startswith("."):
+        if any(is_below(f"{workdir}/{file}", path) for path in uploads) and not posixpath.basename(file).startswith(
+            "."
+        ):
             message = "this is in the volume for uploads, so only the first deployment delivers it"
             application.note(message, "move committed files out of that directory", file)
             break
@@ -105,7 +109,7 @@ def _keep_sqlite_file(application: Application, path: str) -> list[str]:
     directory, name = posixpath.split(path)
     application.left_out.append(f"**/{name}*")
     commands = [f"mkdir -p {directory} && chown 1000:1000 {directory}"] * (directory not in ("", "/", DATA, TMP))
-    place = path if is_below(path, [DATA, TMP]) else f"{DATA}/{name}"
+    place = path if is_below(path, DATA) or is_below(path, TMP) else f"{DATA}/{name}"
     commands += [f"ln -s {place} {path}"] * (place != path)
     application.sqlite_files.append(place)
     top = Path(place).parts[1]
@@ -117,19 +121,21 @@ def guard_other_writes(application: Application) -> None:
     """Make other writes fail instead of getting lost, since any library may do one. Name those in the source."""
     # Libraries need a writable /tmp, so a write there cannot be made to fail.
     named = _find_paths(application, [_TEMPORARY_PATH]) + [TMP] * any(search(application.sources, _TEMPORARY_DIRECTORY))
-    if not all(is_below(path, application.volumes.values()) for path in named):
+    if not all(map(application.is_kept, named)):
         application.keep(TMP, "tmp")
     if application.scratch is not None:
         temporary = [] if TMP in application.volumes.values() else [TMP]
         own = (f"{path}:uid=1000,gid=1000" for path in application.scratch)
         application.service |= {"read_only": True, "tmpfs": [*temporary, *own]}
-    elif not application.is_static:
+    if not application.has_known_writes:
         message = "could not tell all the places in which this image stores files, and only those in a volume last"
         remedy = "keep data in directories without code, and mount a volume on each"
-        application.note_unsettled(message, remedy, "Dockerfile")
-    writes = search(application.sources, _WRITE if application.upload_settings else f"{_WRITE}|{_UPLOAD}")
-    places = dict.fromkeys(at for at, match in writes if not _names_volume(application, matched_line(match)))
-    for at in list(places)[:_PLACES_MAX]:
+        if application.scratch is not None:
+            remedy += "; the server is `read_only`, so add those of caches to `tmpfs`"
+        application.note_unsettled(message, remedy, application.dockerfile_path)
+    writes = search_lines(application.sources, _WRITE if application.upload_settings else f"{_WRITE}|{_UPLOAD}")
+    places = [at for at, line in {at: line for at, _, line in writes}.items() if not _names_volume(application, line)]
+    for at in places[:_PLACES_MAX]:
         message = "could not tell where this writes files, and only those in a volume last"
         application.note_unsettled(message, f"unless that place has a volume, {MOVE_TO_DATA}", at)
 
@@ -137,4 +143,4 @@ def guard_other_writes(application: Application) -> None:
 def _names_volume(application: Application, line: str) -> bool:
     paths = re.findall(rf"""["'`]{PATH}""", line)
     has_setting = not application.upload_settings.isdisjoint(re.findall(r"\w+", line))
-    return has_setting or any(is_below(path, application.volumes.values()) for path in paths)
+    return has_setting or any(map(application.is_kept, paths))
