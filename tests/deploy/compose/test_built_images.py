@@ -24,7 +24,7 @@ from manor.deploy.deployment.file_times import image_times
 from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.manifest import ProjectRole
 from manor.deploy.deployment.options import DeployOptions
-from manor.deploy.deployment.plan.lacking_files import find_lacking_files
+from manor.deploy.deployment.plan.lacking_files import find_hidden_changes, find_lacking_files
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.routes import routes_of
 from manor.image_delivery.progress import QuietDisplay
@@ -64,18 +64,19 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     web = first.metadata["daemons"]["web"]
     assets, kept = web["named_volumes"]
     assert assets == "assets" and len(web["shipped_volumes"]) == 1
-    (notice,) = map(str, check_built_volumes(spec, first, ReleaseSpec(), ()))
+    (notice,) = map(str, check_built_volumes(spec, first, ()))
     assert f"/var/lib/app is kept in the volume `{kept}`" in notice and "keep-image-volumes: false" in notice
 
     spec, checked_out_again = build(b"old", 2000)
-    assert list(check_built_volumes(spec, checked_out_again, first.spec, [assets, kept])) == []
+    assert list(check_built_volumes(spec, checked_out_again, [assets, kept])) == []
+    assert not any(find_hidden_changes(first.spec, checked_out_again.spec))
     assert checked_out_again.metadata == first.metadata
 
     for name in ("open.db", "open.db-wal", "closed.db"):
         (project.root / "pages" / name).write_text("rows")
     spec, changed = build(b"new", 2000)
-    (notice,) = map(str, check_built_volumes(spec, changed, first.spec, [assets, kept]))
-    assert "the volume `assets` hides files in /static" in notice
+    (hazard,) = find_hidden_changes(first.spec, changed.spec)
+    assert "`web` has changed files in /static, but the volume `assets` would hide them" in hazard.message
     (project.root / "vagga.yaml").unlink()
     sources = Compiled(project.root, COMPOSE).native.sources
     assert not any(check_shipped_files(changed, sources, ReleaseSpec(), web["shipped_volumes"]))  # no database is sent
@@ -94,6 +95,36 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
 
 
 @pytest.mark.system
+@pytest.mark.parametrize(
+    ("before", "mount", "options", "is_hidden"),
+    [
+        ("lib/code", "data:/lib", "{}", True),
+        ("elsewhere", "data:/lib", "{}", True),
+        ("lib/code", "data:/lib", "{schedule: '@daily'}", True),
+        ("lib/code", "data:/lib:nocopy", "{}", False),
+        ("lib/code", "data:/lib/rows", "{}", False),
+    ],
+)
+def test_code_that_a_volume_would_hide(project, monkeypatch, before, mount, options, is_hidden):  # noqa: F811
+    monkeypatch.chdir(project.root)
+
+    def build(path, code, mount):
+        shutil.rmtree(project.root / "image", ignore_errors=True)
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        write_layout(project.root / "image", [layer("app", (path, code, 0o644, 0))], Cmd=["/app"])
+        service = f"{{image: 'oci:image', volumes: ['{mount}'], x-manor: {options}}}"
+        compiled = Compiled(project.root, f"services: {{web: {service}}}\nvolumes: {{data: }}")
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        project.out("_build", "--layered", "--force", "shop-web")
+        return finished(compiled).spec
+
+    running, new = build(before, b"old", "data:/lib"), build("lib/code", b"new", mount)
+    assert [hazard.service for hazard in find_hidden_changes(running, new)] == ["web"] * is_hidden
+    assert not any(find_hidden_changes(new, new))
+
+
+@pytest.mark.system
 @pytest.mark.parametrize(("keeps", "paths"), [("true", ["/of-image", "/own"]), ("false", [])])
 def test_a_scheduled_job_is_refused_for_its_anonymous_volumes(project, monkeypatch, keeps, paths):  # noqa: F811
     monkeypatch.chdir(project.root)
@@ -105,7 +136,7 @@ def test_a_scheduled_job_is_refused_for_its_anonymous_volumes(project, monkeypat
         (project.root / name).write_text(text)
     project.out("_build", "--layered", "shop-job")
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
-    notices = map(str, check_built_volumes(compiled.project, release, ReleaseSpec(), ()))
+    notices = map(str, check_built_volumes(compiled.project, release, ()))
     assert sorted(notice.split("`")[1] for notice in notices if "lost after each run" in notice) == paths
 
 
@@ -122,9 +153,7 @@ def test_each_replica_has_a_named_volume_and_the_first_keeps_that_of_a_single_in
             (project.root / name).write_text(text)
         project.out("_build", "--layered", "shop-web")
         release = finished(compiled)
-        assert not any(
-            one.severity is Severity.HAZARD for one in check_built_volumes(compiled.project, release, ReleaseSpec(), ())
-        )
+        assert not any(one.severity is Severity.HAZARD for one in check_built_volumes(compiled.project, release, ()))
         meta = json.loads((release.root_of(release.image_name).parent / "meta.json").read_text())
         return compiled.project, release, set(release.spec.named_volumes), meta["source_digest"]
 
@@ -160,7 +189,7 @@ def test_before_deploy_gets_the_volumes_that_its_service_has_named(
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
     of_command = release.metadata["commands"]["web-before-deploy"].get("named_volumes", ())
     assert len(set(of_command) & set(release.metadata["daemons"]["web"]["named_volumes"])) == shared
-    notices = map(str, check_built_volumes(compiled.project, release, running, ()))
+    notices = map(str, check_built_volumes(compiled.project, release, ()))
     assert sum("`before-deploy` does not see" in notice for notice in notices) == 2 - shared
 
 

@@ -130,7 +130,7 @@ def check_built_mounts(compiled: Compilation, release: BuiltRelease) -> list[Fin
     existing = compiled.facts.stored.volumes or ()
     is_cluster = len(compiled.facts.node_architectures) > 1
     findings = [
-        *check_built_volumes(compiled.project, release, running, _known_volumes(compiled)),
+        *check_built_volumes(compiled.project, release, _known_volumes(compiled)),
         *(check_spread_replicas(compiled.project, release, running, existing) if is_cluster else ()),
         *check_shipped_files(release, compiled.native.sources, running, existing),
         *_check_hostnames(compiled, release.spec),

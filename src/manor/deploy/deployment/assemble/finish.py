@@ -47,7 +47,6 @@ def finish_release(
     daemons = {
         service.name: replace(
             service.record,
-            seeds=seed_digests(service),
             volume_mounts=database_mounts(project, spec, service, read_files),
             patient=may_start_slowly(service),
         )
@@ -57,6 +56,8 @@ def finish_release(
         spec.project, mounts=counted_mounts(release, compiled.sources), data_variable=_data_variable(compiled.configs)
     )
     spec = replace(spec, daemons={**spec.daemons, **daemons}, project=_with_host_access(section, compiled.configs))
+    seeds = {service.name: seed_digests(service) for service in release.built(spec.services)}
+    spec = spec.map_services(lambda name, record: replace(record, seeds=seeds.get(name, record.seeds)))
     spec = spec.with_role(update={**spec.update_options, "up-timeout": up_timeout(release)})
     warnings = find_start_first_databases(project, release, read_files)
     for database in warnings:

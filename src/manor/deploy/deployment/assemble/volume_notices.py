@@ -15,7 +15,7 @@ from manor.deploy.deployment.assemble.formats import with_anonymous_volumes
 from manor.deploy.deployment.assemble.image_files import files_below
 from manor.deploy.deployment.release import BuiltRelease, BuiltService
 from manor.host.lithos_files.container import ContainerConfig, DataVolume
-from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.release import ReleaseSpec
 from manor.vagga.steps.image_config import image_volume_name
 
 ExpectedVolumes = Mapping[str, Mapping[str, DataVolume]]  # service -> mount point -> volume
@@ -30,30 +30,19 @@ def check_expected_volumes(
 
 
 def seed_digests(service: BuiltService) -> dict[str, str]:
-    """Return a digest of what the image has at the mount point of each volume, for the next deployment to compare."""
+    """Return a digest of what the image has at the mount point of each volume, for `plan/lacking_files.py`."""
     _, record, root, config = service
     digests = ((volume, _digest_below(root, config, path)) for path, volume in _seeded_volumes(config))
     return {**record.seeds, **{volume: digest for volume, digest in digests if digest}}
 
 
-def check_built_volumes(
-    project: Project, release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]
-) -> Iterator[Finding]:
-    """Yield the notices about a release whose seeds are recorded. `current` is the running release."""
+def check_built_volumes(project: Project, release: BuiltRelease, existing: Collection[str]) -> Iterator[Finding]:
+    """Yield the notices about the volumes of a built release."""
     yield from _job_hazards(project, release)
-    for name, daemon, _, config in release.built(release.spec.daemons):
+    for name, _, _, config in release.built(release.spec.daemons):
         volumes = {path: volume for path, volume in config.volumes.items() if isinstance(volume, DataVolume)}
         yield from _mount_notices(project, name, volumes, existing)
         yield from _before_deploy_hazards(project, release, name, volumes)
-        before = current.daemons.get(name, ServiceRecord()).seeds
-        for path, volume in _seeded_volumes(config):
-            if volume in before and volume in daemon.seeds and before[volume] != daemon.seeds[volume]:
-                yield Finding(
-                    Severity.WARNING,
-                    f"the volume `{volume}` hides files in {path} that the new image of `{name}` has changed",
-                    project.at("services", name),
-                    "copy them there when the service starts, or mount no volume over them",
-                )
 
 
 def check_spread_replicas(

@@ -1,4 +1,4 @@
-"""Notice a checkout that lacks the content of a directory that is read-only, or that no service has written to yet."""
+"""Notice files that would not reach the services: those that a checkout lacks, and those that a volume hides."""
 
 from __future__ import annotations
 
@@ -31,3 +31,19 @@ def find_lacking_files(current: ReleaseSpec, wanted: ReleaseSpec, existing: Coll
                 " or list that path in `x-manor.files` if this is intended",
                 volume=record.volume,
             )
+
+
+def find_hidden_changes(current: ReleaseSpec, wanted: ReleaseSpec) -> Iterator[Hazard]:
+    """Yield a hazard for each volume below which an image has changed, because only an empty one gets those files."""
+    known = {seed for record in current.services.values() for seed in record.seeds.items()}
+    for name in sorted(wanted.services.keys() & current.services.keys()):
+        for volume, digest in wanted.services[name].seeds.items():
+            if volume in current.service_mounts[name].volumes and (volume, digest) not in known:
+                known.add((volume, digest))
+                paths = visible(", ".join(wanted.service_mounts[name].paths_of(volume)))
+                yield Hazard(
+                    f"the new image of `{name}` has changed files in {paths}, but the volume `{volume}` would hide"
+                    " them; keep the image's files and the volume in separate directories, or add `nocopy` to the"
+                    " mount if the service does not need the image's files there",
+                    name,
+                )

@@ -12,7 +12,7 @@ from pathlib import PurePosixPath
 import msgspec
 
 from manor.config.errors import ConfigError
-from manor.deploy.deployment.plan.lacking_files import find_lacking_files
+from manor.deploy.deployment.plan.lacking_files import find_hidden_changes, find_lacking_files
 from manor.deploy.deployment.plan.steps import (
     Action,
     Hazard,
@@ -338,6 +338,7 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
                 yield Hazard(hazard.message, hazard.service, hazard.volume)
     if state.version and not is_rollback:
         yield from find_lacking_files(state.release, wanted.release, state.volumes)
+        yield from find_hidden_changes(state.release, wanted.release)
 
 
 def _shared_database_hazards(release: ReleaseSpec) -> Iterator[Hazard]:
