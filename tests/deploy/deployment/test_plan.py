@@ -457,13 +457,14 @@ def serving(*routes, **keys):
 
 
 @pytest.mark.parametrize(
-    ("running", "earlier", "lost"),
+    ("running", "other", "lost"),
     [
         (serving(PASSWORD), serving({}), "shop.test: password"),
         (serving(PASSWORD | OFFICE), serving(PASSWORD), "shop.test: allow list"),
         (serving({}, PASSWORD | {"path": "/admin"}), serving(domains=["shop.test:80"]), "shop.test/admin: password"),
         (serving(OFFICE), serving(OFFICE, {"path": "/api"}), "shop.test/api: allow list"),
         (serving(PASSWORD), serving(publish=["8080:80"]), "shop.test: password"),
+        (serving({}, PASSWORD | {"path": "/admin"}), serving(publish=["8080:80"]), "shop.test/admin: password"),
         (serving(PASSWORD), serving({"domain": "old.test"}), "shop.test: password"),
         (serving(PASSWORD), serving(PASSWORD | {"domain": "old.test"}), None),
         (serving(PASSWORD), serving(publish=["127.0.0.1:8080:80"]), None),
@@ -472,9 +473,9 @@ def serving(*routes, **keys):
         (serving({}), serving(PASSWORD), None),
     ],
 )
-def test_only_a_rollback_that_opens_a_protected_path_is_a_hazard(running, earlier, lost):
+@pytest.mark.parametrize("rollback_to", ["v1", None])
+def test_a_release_that_opens_a_protected_path_is_a_hazard(running, other, lost, rollback_to):
     state = ProjectState(name="shop", version="v2", release=running, declares_itself=True)
-    hazards = planner.make_plan(state, Wanted(release=earlier, rollback_to="v1")).hazards
+    hazards = planner.make_plan(state, Wanted(release=other, rollback_to=rollback_to)).hazards
     expected = [lost.replace(":", " would be served without its")] if lost else []
     assert [hazard.message.partition(";")[0] for hazard in hazards] == expected
-    assert planner.make_plan(state, Wanted(release=earlier)).hazards == ()

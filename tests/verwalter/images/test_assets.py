@@ -95,7 +95,7 @@ def test_a_wrong_url_path_fails_and_a_deleted_private_file_is_never_public(tmp_p
         user.manor(project, "deploy")
         write(2, "static/main.js", "assets: '/www/static:/assets'")
         with ThreadPoolExecutor(1) as pool:
-            deployment = pool.submit(user.manor, project, "deploy", status=1)
+            deployment = pool.submit(user.manor, project, "deploy", "--yes", status=1)
             assert {403} <= set(statuses_until(deployment)) <= {403, 404}
         assert "runs, but open pages will lose its assets: it answers /assets/main.js with 404" in deployment.result()
 

@@ -329,9 +329,10 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
         if not hazard.is_waived_by(wanted.may_start_empty) and not hazard.is_mistaken(state.without_data, state.stores):
             yield Hazard(hazard.message, hazard.service, hazard.volume)
     yield from _shared_database_hazards(wanted.release)
-    if state.declares_itself and is_rollback:
+    if state.declares_itself:
         routes = (_read_contents(release).routes for release in (state.release, wanted.release))
-        yield from (Hazard(f"{lost}; {KEEP_PROTECTION}") for lost in find_lost_protection(*routes))
+        remedy = KEEP_PROTECTION if is_rollback else "unless it is to be public, put that back in its route"
+        yield from (Hazard(f"{lost}; {remedy}") for lost in find_lost_protection(*routes))
     if state.declares_itself and not is_rollback:
         for hazard in find_idle_volume_hazards(old, new, state.volumes):
             if not hazard.is_waived_by(wanted.may_start_empty):
