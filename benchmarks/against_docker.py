@@ -102,15 +102,7 @@ class Docker:
 
     def load(self, project: Path) -> None:
         for layout in sorted((project / "images").iterdir()):
-            self.load_image(layout, layout.name)
-
-    def load_image(self, layout: Path, reference: str) -> None:
-        archive = layout.with_suffix(".tar")
-        subprocess.run(
-            ["skopeo", "copy", "--quiet", f"oci:{layout}", f"docker-archive:{archive}:{reference}"], check=True
-        )
-        docker.run(self.cluster, "docker load", archive.read_bytes())
-        archive.unlink()
+            docker.load_image(self.cluster, layout, layout.name)
 
     def directory(self, _project: Path) -> Path:
         return self.cluster.file(self.cluster.names[0], "/root/app")
@@ -280,7 +272,7 @@ def _orders_rows(sides: tuple[Manor, Docker], project: Path, changes: int) -> It
     for number, reference in enumerate(ORDERS_IMAGES):
         layout = project.with_name(f"image{number}")
         write_image(layout, reference)
-        sides[1].load_image(layout, reference)
+        docker.load_image(sides[1].cluster, layout, reference)
     for side in sides:
         orders.checkout(side.directory(project))
         _deploy_orders(side, project, version=1)

@@ -27,8 +27,20 @@ def with_debian_13_buildah():
     return ["unshare", "--mount", "sh", "-c", script, "sh"]
 
 
+def docker_tree():
+    return debian_13("docker", (*base_image.PACKAGES, *DOCKER))
+
+
 def docker_node():
-    return machines(1, base=debian_13("docker", (*base_image.PACKAGES, *DOCKER)))
+    return machines(1, base=docker_tree())
+
+
+def load_image(cluster, layout, reference):
+    """Give the engine the image in an OCI layout."""
+    archive = layout.with_suffix(".tar")
+    subprocess.run(["skopeo", "copy", "--quiet", f"oci:{layout}", f"docker-archive:{archive}:{reference}"], check=True)
+    run(cluster, "docker load", archive.read_bytes())
+    archive.unlink()
 
 
 def run(cluster, script, data=b""):
@@ -59,7 +71,7 @@ def choose_image_store(cluster, store):
 
 def client_environment(cluster, directory):
     """Link Debian 13's client into an empty directory. Returns the variables with which it reaches the engine."""
-    tree = debian_13("docker", (*base_image.PACKAGES, *DOCKER))
+    tree = docker_tree()
     (directory / "docker").symlink_to(tree / "usr/bin/docker")
     (directory / "cli-plugins").symlink_to(tree / "usr/libexec/docker/cli-plugins")
     return {

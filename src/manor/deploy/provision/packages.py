@@ -39,6 +39,7 @@ INGRESS_PACKAGES: Final = ("nginx", "libnginx-mod-stream")
 CEPH_CLIENT_PACKAGES: Final = ("ceph-common", "e2fsprogs")
 CEPH_DAEMON_PACKAGES: Final = ("ceph-mon", "ceph-osd")
 PREPARE_INGRESS: Final = shell_script("apt_prepare_ingress")
+RELEASE_NGINX: Final = shell_script("apt_release_nginx")
 PREPARE_RESTIC: Final = shell_script("apt_prepare_restic")
 PREPARE_MISSING: Final = shell_script("apt_prepare_missing")
 
@@ -133,6 +134,11 @@ def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
         warn(f"{error}; published ports and domains need {' and '.join(missing)}", say=display.say)
         return False
     return True
+
+
+def release_nginx(remote: Remote) -> None:
+    """Let the administrator start the distribution's nginx service, on a node whose ingress leaves port 80."""
+    _run_step(remote, RELEASE_NGINX)
 
 
 def install_restic(remote: Remote, display: Display) -> bool:

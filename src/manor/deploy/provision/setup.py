@@ -34,6 +34,7 @@ from manor.deploy.provision.packages import (
     install_restic,
     is_downgrade,
     plan_packages,
+    release_nginx,
 )
 from manor.deploy.provision.planning import EtcFiles, SetupOptions
 from manor.deploy.provision.preflight import Facts, gather_facts, problems_of
@@ -309,6 +310,8 @@ class _Setup:
         added = in_parallel(
             lambda login: install_ingress(cluster.remote(login), packages[login], display), with_ingress
         )
+        behind_proxy = [node.login for node in self.facts if self.front_proxies.get(node.name)]
+        in_parallel(lambda login: release_nginx(cluster.remote(login)), behind_proxy)
         with_backups = self.logins if self.record.backups.config is not None else []
         added += in_parallel(lambda login: install_restic(cluster.remote(login), display), with_backups)
         builders = self.logins if self.options.node_builds else []  # otherwise a node's first build installs them
