@@ -146,7 +146,7 @@ def test_the_directories_of_the_fourth_release_keep_their_volumes(tmp_path):
         mounts = '"data:/data", "./uploads:/uploads", "./state:/state"'
         (wiki.directory / "compose.yaml").write_text(COMPOSE.replace('"data:/data"', mounts))
         wiki.old_manor("deploy")
-        wiki.manor("exec", "db", "sh", "-c", "echo photo > /uploads/new; echo row > /state/new")
+        wiki.old_manor("exec", "db", "sh", "-c", "echo photo > /uploads/new; echo row > /state/new")
         wait_until(lambda: "wiki/uploads-" in wiki.manor("volumes"), "the volume of ./uploads", tolerate=NODE_ERRORS)
         upgrade_without_a_restart(wiki, tmp_path, words="one\none\n")
 

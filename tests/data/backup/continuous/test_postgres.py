@@ -153,8 +153,12 @@ def test_lost_wal_is_a_gap_that_a_new_base_closes_and_no_restore_passes(machine,
     assert before.until < in_gap < after.since
     assert problems(database) is None
 
+    # After a further gap, the replay might not need the segment that is damaged below.
+    database.query("alter system set wal_keep_size = 64")  # MB
+    database.query("select pg_reload_conf()")
     database.query(f"{FILL}; insert into t values (1)")
     database.wait_until_covered()
+    assert len(moments.spans(database.listing())) == 2
     snapshot = max(database.replays(), key=lambda one: one.time)
     add_piece = replay._add_piece
 
