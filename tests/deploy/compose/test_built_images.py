@@ -121,7 +121,8 @@ def test_code_that_a_volume_would_hide(project, monkeypatch, before, mount, opti
 
     running, new = build(before, b"old", "data:/lib"), build("lib/code", b"new", mount)
     assert [hazard.service for hazard in find_hidden_changes(running, new)] == ["web"] * is_hidden
-    assert not any(find_hidden_changes(new, new))
+    unrecorded = new.map_services(lambda _, record: msgspec.structs.replace(record, seeds={}))
+    assert not any(find_hidden_changes(unrecorded, new))
 
 
 @pytest.mark.system

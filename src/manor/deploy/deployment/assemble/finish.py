@@ -20,7 +20,7 @@ from manor.deploy.deployment.assemble.databases import database_mounts, find_sta
 from manor.deploy.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deploy.deployment.assemble.shipped_notices import counted_mounts
 from manor.deploy.deployment.assemble.start_times import base_digest, may_start_slowly, up_timeout
-from manor.deploy.deployment.assemble.volume_notices import seed_digests
+from manor.deploy.deployment.assemble.volume_notices import with_seeds
 from manor.deploy.deployment.release import BuiltRelease
 from manor.host.lithos_files.container import ContainerConfig
 from manor.host.lithos_files.field_types import HOST_GATEWAY
@@ -56,9 +56,7 @@ def finish_release(
         spec.project, mounts=counted_mounts(release, compiled.sources), data_variable=_data_variable(compiled.configs)
     )
     spec = replace(spec, daemons={**spec.daemons, **daemons}, project=_with_host_access(section, compiled.configs))
-    seeds = {service.name: seed_digests(service) for service in release.built(spec.services)}
-    spec = spec.map_services(lambda name, record: replace(record, seeds=seeds.get(name, record.seeds)))
-    spec = spec.with_role(update={**spec.update_options, "up-timeout": up_timeout(release)})
+    spec = with_seeds(spec, release).with_role(update={**spec.update_options, "up-timeout": up_timeout(release)})
     warnings = find_start_first_databases(project, release, read_files)
     for database in warnings:
         spec = spec.with_update_order(database, None)

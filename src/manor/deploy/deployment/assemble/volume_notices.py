@@ -7,6 +7,8 @@ import os
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from manor.config.findings import Finding, Severity
 from manor.deploy.compose.compiler import CompiledProject
 from manor.deploy.compose.mounts import KEEP_IMAGE_VOLUMES
@@ -29,8 +31,16 @@ def check_expected_volumes(
         yield from _mount_notices(project, name, expected[name], existing)
 
 
-def seed_digests(service: BuiltService) -> dict[str, str]:
-    """Return a digest of what the image has at the mount point of each volume, for `plan/lacking_files.py`."""
+def with_seeds(spec: ReleaseSpec, release: BuiltRelease) -> ReleaseSpec:
+    """Record what the images have below their volumes, for `plan/lacking_files.py`. A job repeats no daemon's seed."""
+    seeds = {daemon.name: _seed_digests(daemon) for daemon in release.built(spec.daemons)}
+    of_daemons = {seed for digests in seeds.values() for seed in digests.items()}
+    for job in release.built(spec.commands):
+        seeds[job.name] = dict(seed for seed in _seed_digests(job).items() if seed not in of_daemons)
+    return spec.map_services(lambda name, record: replace(record, seeds=seeds.get(name, record.seeds)))
+
+
+def _seed_digests(service: BuiltService) -> dict[str, str]:
     _, record, root, config = service
     digests = ((volume, _digest_below(root, config, path)) for path, volume in _seeded_volumes(config))
     return {**record.seeds, **{volume: digest for volume, digest in digests if digest}}

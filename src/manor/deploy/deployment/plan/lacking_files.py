@@ -37,6 +37,8 @@ def find_hidden_changes(current: ReleaseSpec, wanted: ReleaseSpec) -> Iterator[H
     """Yield a hazard for each volume below which an image has changed, because only an empty one gets those files."""
     known = {seed for record in current.services.values() for seed in record.seeds.items()}
     for name in sorted(wanted.services.keys() & current.services.keys()):
+        if wanted.services[name].image == current.services[name].image:
+            continue
         for volume, digest in wanted.services[name].seeds.items():
             if volume in current.service_mounts[name].volumes and (volume, digest) not in known:
                 known.add((volume, digest))
