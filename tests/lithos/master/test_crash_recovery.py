@@ -367,7 +367,8 @@ def test_a_hundred_instances(machine: Machine) -> None:
         time.sleep(5)
         return _times_run(threads) == before
 
-    wait_until(sleeps, "a master that polls nothing")
+    # A thread may end while it is read.
+    wait_until(sleeps, "a master that polls nothing", tolerate=(FileNotFoundError, ProcessLookupError))
     assert machine.stop() == 0
     assert machine.leftovers() == []
 
