@@ -81,7 +81,7 @@ def test_an_installed_sdist_builds_the_same_package_which_passes_lintian(tmp_pat
 
     (metadata,) = tmp_path.glob(".venv/lib/*/site-packages/manor-*.dist-info/WHEEL")
     assert "Tag: py3-none-any" in metadata.read_text()
-    inits = tmp_path.glob(".venv/lib/*/site-packages/manor/container/*/manor-init")
+    inits = tmp_path.glob(".venv/lib/*/site-packages/manor/host/container/*/manor-init")
     assert {init.parent.name: init.read_bytes()[18] for init in inits} == {"x86_64": 62, "aarch64": 183}  # e_machine
 
     output(".venv/bin/manor", "demo", "--copy-example", "site", cwd=tmp_path)

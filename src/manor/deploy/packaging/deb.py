@@ -195,7 +195,7 @@ def _documentation(version: str) -> dict[str, File]:
     bundled = f"\nThe licences of bundled libraries are in their *.dist-info directories in /{HOME}.\n"
     return {
         "usr/share/doc/manor/changelog.gz": File(
-            gzip.compress(f"{changes} -- {MAINTAINER}  {date}\n".encode(), mtime=0)
+            gzip.compress(f"{changes} -- {MAINTAINER}  {date}\n".encode(), 9, mtime=0)
         ),
         "usr/share/doc/manor/copyright": File((SHARE / "LICENSE").read_bytes() + bundled.encode()),
     }

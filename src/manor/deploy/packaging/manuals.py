@@ -36,7 +36,7 @@ def generate() -> dict[str, bytes]:
     if done.returncode != 0:
         raise BuildFailed(f"cannot generate the man pages:\n{done.stderr.strip()}")
     files = {path: text.encode() for path, text in json.loads(done.stdout).items()}
-    return {path: gzip.compress(text, mtime=0) if path.endswith(".gz") else text for path, text in files.items()}
+    return {path: gzip.compress(text, 9, mtime=0) if path.endswith(".gz") else text for path, text in files.items()}
 
 
 def parser_of(entry: str, *words: str) -> argparse.ArgumentParser:
