@@ -217,7 +217,8 @@ def cached_npm_install(project, *, keeps):
         directory.mkdir()
         for name in ("package.json", "package-lock.json"):
             shutil.copy(project / name, directory)
-        subprocess.run([*NPM, "ci", "--ignore-scripts", "--cache", directory / ".npm"], cwd=directory, check=True)
+        command = [*NPM, "ci", "--ignore-scripts", "--cache", directory / ".npm"]
+        subprocess.run(command, cwd=directory, stdout=subprocess.DEVNULL, check=True)
         for name in {".npm", "node_modules"} - {keeps}:
             shutil.rmtree(directory / name)
 
