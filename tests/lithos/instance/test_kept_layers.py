@@ -278,12 +278,14 @@ def test_a_layer_is_unwritten_until_the_service_has_a_file_in_it(machine, path):
         wait_until(lambda: not Path(f"/proc/{pid}").exists())
         machine.wait_states(web_0="ready")
 
-    script = f"trap 'echo more >> /{path}' USR1; while :; do sleep 0.05; done"
+    script = f"trap 'echo more >> /{path} && echo wrote' USR1; echo up; while :; do sleep 0.05; done"
     machine.image("shop/idle", dict.fromkeys(("web", "second"), shell(script, **OPTIONS)))
     start(machine, web=entry(image="idle"))
+    wait_until(lambda: machine.said("up"), machine.describe)  # a signal before the trap would be lost
     assert is_unwritten()
     os.kill(machine.pid("shop/web.0"), signal.SIGUSR1)
-    wait_until(lambda: not is_unwritten())
+    wait_until(lambda: machine.said("wrote"), machine.describe)
+    assert not is_unwritten()
     crash()
     assert not is_unwritten()
 

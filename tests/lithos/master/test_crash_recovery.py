@@ -59,12 +59,13 @@ def changed(machine: Machine, how: str) -> list[str | Path]:
 
 
 def test_deaths_without_a_master_are_told_and_counted_by_the_next(machine: Machine) -> None:
-    leaves = shell("trap 'exit 3' USR1; while :; do busybox sleep 0.1; done", environ=PATH)
+    leaves = shell("trap 'exit 3' USR1; echo up; while :; do busybox sleep 0.1; done", environ=PATH)
     machine.image("first", {"leaves": leaves, "web": SLEEPER})
     machine.processes({"leaves": {**WEB, "config": "/config/leaves.yaml"}, "web": WEB})
     began = time.monotonic()
     machine.start()
     machine.wait_states(leaves_0="ready", web_0="ready")
+    wait_until(lambda: machine.said("up"), machine.describe)
     machine.kill()
     before = {name: machine.pid(name) for name in ("shop/leaves.0", "shop/web.0")}
     kill(machine, "shop/leaves.0", signal.SIGUSR1)
