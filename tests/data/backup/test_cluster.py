@@ -117,7 +117,10 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         assert "--key-file" in manor("backup", "enable", *repository, status=1)
         (tmp_path / "key").write_text(f"{key}\r\n")
         # The old node may have died with the repository's exclusive lock, which is a hazard.
-        assert key not in manor("backup", "enable", *repository, f"--key-file={tmp_path / 'key'}", "--yes")
+        enabled = user.complete(project, "backup", "enable", *repository, f"--key-file={tmp_path / 'key'}", "--yes")
+        assert key not in enabled.stdout
+        hazards = re.findall("hazard: .*", enabled.stdout + enabled.stderr)
+        assert [hazard for hazard in hazards if "the repository is locked" not in hazard] == []
 
         # Restore, then deploy. The old node may have died between the two backups of a set, which is a hazard.
         manor("backup", "restore", "shop", "-p", "staging", "--yes")
