@@ -8,7 +8,7 @@ import msgspec
 class LayerUsage(msgspec.Struct, frozen=True, gc=False):
     """The space that an instance's files outside volumes take on the node, and the mount point of that disk.
 
-    `is_unwritten` means that the instance is known to have no file of its own there.
+    `is_unwritten` means that the instance is known to have changed no file there.
     """
 
     bytes: int

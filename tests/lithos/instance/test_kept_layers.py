@@ -267,8 +267,16 @@ def test_a_layer_that_cannot_be_stored_still_survives_a_crash(machine):
     assert kept_layers(machine).measure()["shop/web.0"].is_in_memory
 
 
-@pytest.mark.parametrize("path", ["note", "config/second.yaml"], ids=["added", "changed"])
-def test_a_layer_is_unwritten_until_the_service_has_a_file_in_it(machine, path):
+WRITES = {
+    "added": "echo new > /note",
+    "changed": "echo more >> /config/second.yaml",
+    "deleted": "rm /config/second.yaml",
+    "replaced": "cd / && rmdir /work && echo new > /note",
+}
+
+
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_a_layer_is_unwritten_until_the_service_changes_a_file(machine, write):
     def is_unwritten():
         return kept_layers(machine).measure()["shop/web.0"].is_unwritten
 
@@ -278,8 +286,8 @@ def test_a_layer_is_unwritten_until_the_service_has_a_file_in_it(machine, path):
         wait_until(lambda: not Path(f"/proc/{pid}").exists())
         machine.wait_states(web_0="ready")
 
-    script = f"trap 'echo more >> /{path} && echo wrote' USR1; echo up; while :; do sleep 0.05; done"
-    machine.image("shop/idle", dict.fromkeys(("web", "second"), shell(script, **OPTIONS)))
+    script = f"trap '{write} && echo wrote' USR1; echo up; while :; do sleep 0.05; done"
+    machine.image("shop/idle", dict.fromkeys(("web", "second"), shell(script, workdir="/work", **OPTIONS)))
     start(machine, web=entry(image="idle"))
     wait_until(lambda: machine.said("up"), machine.describe)  # a signal before the trap would be lost
     assert is_unwritten()
@@ -288,6 +296,16 @@ def test_a_layer_is_unwritten_until_the_service_has_a_file_in_it(machine, path):
     assert not is_unwritten()
     crash()
     assert not is_unwritten()
+
+
+def test_a_layer_stays_unwritten_after_a_temporary_file_and_a_restart_of_lithos(machine):
+    script = "echo soon gone > /config/pid && rm /config/pid && echo up; exec sleep 1000"
+    machine.image("shop/idle", {"web": shell(script, **OPTIONS)})
+    for starts in (1, 2):
+        start(machine, web=entry(image="idle"))
+        wait_until(lambda starts=starts: machine.said("up") == starts, machine.describe)
+        assert kept_layers(machine).measure()["shop/web.0"].is_unwritten
+        assert machine.stop() == 0
 
 
 def test_a_full_layer_is_mounted_again_so_that_its_files_can_be_deleted(machine):

@@ -166,7 +166,7 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def kept_roots(self) -> Path:
-        """Return the directory in which the overlays of kept writable layers are mounted."""
+        """Return the directory in which kept writable layers and their overlays are mounted."""
         return self.runtime / "roots"
 
     @cached_property

@@ -39,6 +39,7 @@ from manor.lithos.validation.capabilities import INEFFECTIVE
 from manor.model.delivery_errors import ImageMalformed
 from manor.model.file_attributes import Attributes
 
+UPPER: Final = "upper"
 ROOT: Final = "root"
 DELETIONS: Final = "deletions"  # beside an attributes layer
 MOUNT_FLAGS: Final = mounts.MS_NOSUID | mounts.MS_NODEV
@@ -87,7 +88,7 @@ def mount_overlay(
 
     `changes` is a subdirectory for the upper layer. Relative paths keep the host's out of the container's mount table.
     """
-    upper, work = os.path.join(changes, "upper"), os.path.join(changes, "work")
+    upper, work = os.path.join(changes, UPPER), os.path.join(changes, "work")
     os.mkdir(ROOT)
     if not os.path.exists(work):  # it is made last, so a kept layer that has it is complete
         os.makedirs(upper, exist_ok=True)

@@ -21,7 +21,8 @@ from manor.host.lithos_files.field_types import InstanceName
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.state import RecordStore
 from manor.lithos.errors import StartDelayed
-from manor.lithos.instance.kept_root import is_unwritten, mount_point_of, unmount_kept_root
+from manor.lithos.instance.first_files import is_unwritten
+from manor.lithos.instance.kept_root import mount_point_of, unmount_kept_root
 from manor.lithos.validation.results import DesiredState, Instance, LayerPools
 from manor.model.writable_layers import LayerUsage
 

@@ -47,6 +47,7 @@ from manor.lithos.errors import StartRefused
 from manor.lithos.instance.data_volumes import add_mount_point, prepare_volume, seeding_directory
 from manor.lithos.instance.database_claims import checker_paths
 from manor.lithos.instance.disk_layer import mount_temporary_layer
+from manor.lithos.instance.first_files import record_first_files
 from manor.lithos.instance.host import CONTROLLERS, fill_devices
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, Layer, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, user_namespace
@@ -67,9 +68,6 @@ BYTES_PER_INODE: Final = 4096
 CGROUP_VIEW: Final = "/sys/fs/cgroup"
 # A container sees the controllers that a JVM reads.
 VISIBLE_V1_CONTROLLERS: Final = frozenset({"cpu", "cpuacct", "cpuset", "memory", "pids"})
-
-# This attribute of a kept root has the number of inodes that manor's own files and mount points take in the layer.
-FIRST_INODES: Final = "trusted.manor.first-inodes"
 
 _master_cgroups = functools.cache(cgroups.groups_of)
 
@@ -132,8 +130,7 @@ def assemble_rootfs(
         if instance.container.workdir != "/" and not reserved_mount_point(instance.container.workdir):
             os.close(root.open_directory(instance.container.workdir))
     if kept_root is not None:
-        with contextlib.suppress(OSError):
-            os.setxattr(ROOT, FIRST_INODES, count_inodes(Path(ROOT)), os.XATTR_CREATE)
+        record_first_files(kept_root.parent)
     _set_root_flags(instance)
     if instance.container.networks:
         prepared = replace(prepared, devices=_mount_own_devices(stage, prepared.devices, first_id))
@@ -144,12 +141,6 @@ def assemble_rootfs(
         shm,
         ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
     ]
-
-
-def count_inodes(root: Path) -> bytes:
-    """Return how many inodes an overlay's writable layer uses. To add or change a file there takes one more."""
-    usage = os.statvfs(root)
-    return str(usage.f_files - usage.f_ffree).encode()
 
 
 def enter_stage(stage: Path, instance: Instance) -> None:
