@@ -18,9 +18,9 @@ from manor.deploy.deployment.assemble.architectures import record_if_rebuilt
 from manor.deploy.deployment.assemble.assets import suggest_assets
 from manor.deploy.deployment.assemble.databases import database_mounts, find_start_first_databases
 from manor.deploy.deployment.assemble.image_files import ReadFiles, read_image_files
+from manor.deploy.deployment.assemble.seeds import with_seeds
 from manor.deploy.deployment.assemble.shipped_notices import counted_mounts
 from manor.deploy.deployment.assemble.start_times import base_digest, may_start_slowly, up_timeout
-from manor.deploy.deployment.assemble.volume_notices import with_seeds
 from manor.deploy.deployment.release import BuiltRelease
 from manor.host.lithos_files.container import ContainerConfig
 from manor.host.lithos_files.field_types import HOST_GATEWAY

@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
-import os
 from collections.abc import Collection, Iterator, Mapping
-from pathlib import Path
-
-from msgspec.structs import replace
 
 from manor.config.findings import Finding, Severity
 from manor.deploy.compose.compiler import CompiledProject
 from manor.deploy.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.deploy.compose.parser.model import Project
 from manor.deploy.deployment.assemble.formats import with_anonymous_volumes
-from manor.deploy.deployment.assemble.image_files import files_below
-from manor.deploy.deployment.release import BuiltRelease, BuiltService
-from manor.host.lithos_files.container import ContainerConfig, DataVolume
+from manor.deploy.deployment.release import BuiltRelease
+from manor.host.lithos_files.container import DataVolume
 from manor.model.release import ReleaseSpec
 from manor.vagga.steps.image_config import image_volume_name
 
@@ -29,21 +23,6 @@ def check_expected_volumes(
     """Yield those notices of `check_built_volumes` that are known before the build."""
     for name in filter(expected.__contains__, native.spec.daemons):
         yield from _mount_notices(project, name, expected[name], existing)
-
-
-def with_seeds(spec: ReleaseSpec, release: BuiltRelease) -> ReleaseSpec:
-    """Record what the images have below their volumes, for `plan/lacking_files.py`. A job repeats no daemon's seed."""
-    seeds = {daemon.name: _seed_digests(daemon) for daemon in release.built(spec.daemons)}
-    of_daemons = {seed for digests in seeds.values() for seed in digests.items()}
-    for job in release.built(spec.commands):
-        seeds[job.name] = dict(seed for seed in _seed_digests(job).items() if seed not in of_daemons)
-    return spec.map_services(lambda name, record: replace(record, seeds=seeds.get(name, record.seeds)))
-
-
-def _seed_digests(service: BuiltService) -> dict[str, str]:
-    _, record, root, config = service
-    digests = ((volume, _digest_below(root, config, path)) for path, volume in _seeded_volumes(config))
-    return {**record.seeds, **{volume: digest for volume, digest in digests if digest}}
 
 
 def check_built_volumes(project: Project, release: BuiltRelease, existing: Collection[str]) -> Iterator[Finding]:
@@ -71,13 +50,6 @@ def check_spread_replicas(
                     project.at("services", name),
                     f"`manor cp` saves the rest; if it is no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
                 )
-
-
-def _seeded_volumes(config: ContainerConfig) -> Iterator[tuple[str, str]]:
-    """Yield the mount point and name of each volume that starts with the image's files."""
-    for path, volume in config.volumes.items():
-        if isinstance(volume, DataVolume) and volume.name and volume.seed and not (volume.ship or volume.subpath):
-            yield path, volume.name
 
 
 def _job_hazards(project: Project, release: BuiltRelease) -> Iterator[Finding]:
@@ -133,10 +105,3 @@ def _mount_notices(
                 f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
                 at,
             )
-
-
-def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str | None:
-    """Hash the image's files that a volume covers. None if there are none."""
-    files = {f"{mount_point}/{path}": file.content for path, file in files_below(root, mount_point).items()}
-    covered = sorted((os.fsencode(path[1:]), files[path]) for path in files.keys() - config.hidden_files)
-    return hashlib.sha256(repr(covered).encode()).hexdigest()[:16] if covered else None
