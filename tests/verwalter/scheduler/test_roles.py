@@ -71,6 +71,28 @@ def test_a_dead_node_is_returning_until_it_can_be_given_its_instances_back():
         assert bool(counts(round).get("n2")) == placed, node
 
 
+@pytest.mark.parametrize(
+    ("strategy", "states", "placed"),
+    [
+        ("rolling", {"web-a.0": "ready", "web-a.1": "ready"}, 2),
+        ("restart", {"web-a.0": "ready", "web-a.1": "ready"}, 2),
+        ("restart", {"web-a.1": "ready"}, 2),
+        ("restart", {"web-a.0": "ready", "web-a.1": "stopping"}, 1),
+        ("restart", {"web-a.0": "ready", "web-a.2": "ready"}, 1),
+    ],
+)
+def test_a_node_that_was_only_silent_keeps_what_no_other_could_take(strategy, states, placed):
+    play, seen = simulate(site(2, "placement: {require: [host=n2]}", update=f"{{strategy: {strategy}}}")), {}
+    edit_input(play, lambda document: document["nodes"]["n2"].update(seen))
+    assert counts(after(play, 1))["n2"] == {"web-a": 2}
+    report = play._input()["nodes"]["n2"]["report"]
+    seen = {"state": "dead"}
+    assert total(after(play, 1)) == 0
+    instances = {f"site/{name}": report["instances"]["site/web-a.0"] | {"state": states[name]} for name in states}
+    seen = {"report": report | {"instances": instances}}
+    assert counts(play.round())["n2"] == {"web-a": placed}
+
+
 def test_who_does_not_answer_is_not_asked_long_before_it_is_dead() -> None:
     play = simulate(site(3), events="- {at: 30s, kill: n2}\n")
     after(play, 0.49)

@@ -266,8 +266,9 @@ class Allocator:
         running = sum(
             max(before.get(host, 0), role.lingering(key, slot, host)) for host in alive if host in role.state.hosts
         )
-        if (excess := running + sum(added.values()) - wanted) > 0:
-            remove(added, excess)
+        starting = {host: count - _count_survivors(role, key, host, before, counts) for host, count in added.items()}
+        if any(starting.values()) and (excess := running + sum(starting.values()) - wanted) > 0:
+            remove(starting, excess)
             role.wait = role.wait or Wait(WaitKind.OLD_STOP, key)
 
     @contextmanager
@@ -372,6 +373,13 @@ def _record_departures(role: RoleRound, key: str, before: Mapping[str, Counts]) 
     state.drained_from = {
         name: nodes for name, nodes in sorted(departures.items()) if nodes and name in role.declaration.daemons
     }
+
+
+def _count_survivors(role: RoleRound, key: str, host: str, before: Counts, counts: Counts) -> int:
+    """Count the instances that are added to a node but run there already, because it was only presumed dead."""
+    names = role.instance_names(key, role.state.slot, host, counts[host])[before.get(host, 0) :]
+    running = {name for name, instance in (role.nodes[host].instances or {}).items() if instance.state != "stopping"}
+    return sum(f"{role.sandbox}/{name}" in running for name in names)
 
 
 def _count_on(places: Mapping[str, Counts], host: str) -> int:
