@@ -16,6 +16,10 @@ from manor.deploy.provision import administration, credentials
 from manor.model.cluster_actions import UnlockVolume
 
 
+def returning(value):
+    return lambda *arguments, **options: value
+
+
 def move_deletes_the_source_without_copying(patch):
     def run(transfer, plan):
         key, target = plan.request.volume, plan.request.target
@@ -29,19 +33,19 @@ def move_deletes_the_source_without_copying(patch):
 
 
 def deploy_replaces_a_volume_silently(patch):
-    patch(planner, "find_hazards", lambda *arguments, **options: [])
+    patch(planner, "find_hazards", returning([]))
 
 
 def deploy_misses_no_variable(patch):
-    patch(compose_project, "find_lost_variables", lambda *arguments: [])
+    patch(compose_project, "find_lost_variables", returning([]))
 
 
 def deploy_forgets_the_jobs_after_a_restore(patch):
-    patch(requests, "pending_jobs", lambda *arguments: ())
+    patch(requests, "pending_jobs", returning(()))
 
 
 def restore_does_not_fence_the_old_node(patch):
-    patch(fencing, "fence_node", lambda *arguments: None)
+    patch(fencing, "fence_node", returning(None))
 
 
 def move_brings_back_a_deleted_file(patch):
@@ -56,8 +60,8 @@ def move_brings_back_a_deleted_file(patch):
 
 
 def start_neither_executes_nor_verifies(patch):
-    patch(plan_steps, "send_counts", lambda *arguments: None)
-    patch(change, "verify_goals", lambda *arguments, **options: None)
+    patch(plan_steps, "send_counts", returning(None))
+    patch(change, "verify_goals", returning(None))
 
 
 def revoke_keeps_the_token(patch):
@@ -65,7 +69,7 @@ def revoke_keeps_the_token(patch):
 
 
 def rotate_keeps_the_key(patch):
-    patch(credentials, "rotate_keys", lambda *arguments: None)
+    patch(credentials, "rotate_keys", returning(None))
 
 
 def login_restarts_the_containers(patch):

@@ -19,6 +19,11 @@ def play_scenario(run, name):
         play(run, step)
 
 
+class Findings(dict):
+    def __missing__(self, invariant):
+        pytest.fail(f"{invariant.name} held; the defect violated {self}")
+
+
 def violated_by(run, defect, step, **options):
     if isinstance(defect, defects.NodeDefect):
         defects.plant_on_nodes(run.bed, run.model.up, defect)
@@ -28,7 +33,7 @@ def violated_by(run, defect, step, **options):
     with pytest.raises(Violation) as raised:
         play(run, step, **options)
     run.bed.defect = None
-    return dict(raised.value.findings)
+    return Findings(raised.value.findings)
 
 
 def test_defects_of_access_and_restarts(run):
