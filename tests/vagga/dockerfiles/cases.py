@@ -1,6 +1,5 @@
 """The Dockerfiles of cases.txt, the edits of their inputs, and what is compared of their images."""
 
-import gzip
 import io
 import json
 import re
@@ -9,7 +8,7 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-from tests.vagga.dockerfiles.project import ARGUMENTS, PROGRAMS, observations, write_project
+from tests.vagga.dockerfiles.project import ARGUMENTS, PROGRAMS, as_gzip, observations, write_project
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 RECORDING = Path(__file__).with_name("cases.json")
@@ -101,7 +100,7 @@ EDITS = {
     "script.sh": lambda inputs: (inputs.root / "app/script.sh").chmod(0o644),
     "root/": lambda inputs: (inputs.root / "app/root/key").chmod(0o640),
     "tree": _edit_tree,
-    "archive.tar.gz": lambda inputs: inputs.write("app/archive.tar.gz", gzip.compress(layer("edited"), 0, mtime=0)),
+    "archive.tar.gz": lambda inputs: inputs.write("app/archive.tar.gz", as_gzip(layer("edited"))),
     ".env": lambda inputs: inputs.write("app/.env", "API_URL=second\n"),
     ".dockerignore": lambda inputs: inputs.write("app/.dockerignore", "**/*.md\n"),
     "extra": lambda inputs: inputs.write("extra/note", "edited\n"),

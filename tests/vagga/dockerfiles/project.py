@@ -1,10 +1,10 @@
 """The reference Dockerfile's project, and what is compared of the image."""
 
 import contextlib
-import gzip
 import re
 import shutil
 import threading
+import zlib
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
@@ -27,6 +27,11 @@ FILES = (
 )
 
 
+def as_gzip(content):
+    """Return the bytes that the recordings have. The header of `gzip.compress` depends on Python's version."""
+    return zlib.compress(content, level=0, wbits=31)
+
+
 def write_project(root):
     """Write the context to `app`, the base image to `base`, and a secret to `token`."""
     context = root / "app"
@@ -39,7 +44,7 @@ def write_project(root):
     for link, target in (("link", "one.txt"), ("tree/link", "a.txt")):
         (context / link).symlink_to(target)
     archive = layer("packed/", ("packed/file", b"packed\n", 0o640, 33), "packed/link -> file")
-    (context / "archive.tar.gz").write_bytes(gzip.compress(archive, compresslevel=0, mtime=0))
+    (context / "archive.tar.gz").write_bytes(as_gzip(archive))
     (context / "archive.tar.gz").chmod(0o644)
     (context / ".dockerignore").write_text("**/*.log\n")
     shutil.copy(RECORDING.with_name("Dockerfile"), context)

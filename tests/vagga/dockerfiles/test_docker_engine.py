@@ -201,7 +201,9 @@ def test_a_refresh_does_not_pull_a_built_base(build, project):
 def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_base(build, project):
     name = "127.0.0.1:1/base"  # nothing listens there, in the engine's node
     subprocess.run(["docker", "tag", "base", name], env=project.environ, check=True)
-    build(f"!Image 'docker://{name}'", "--builder=docker", "--refresh")
+    step = f"!Image 'docker://{name}'"
+    assert "leave out --pull or --refresh" in build(step, "--builder=docker", "--refresh", status=121)
+    build(step, "--builder=docker")
     assert (project.image("c") / "bin/busybox").is_file()
     build(f'!Dockerfile {{ context: app, text: "FROM {name}\\nRUN echo ran > /ran" }}', "--builder=buildah")
     assert (project.image("c") / "ran").read_text() == "ran\n"
