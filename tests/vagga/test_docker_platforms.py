@@ -6,11 +6,12 @@ import os
 import pytest
 
 from manor.vagga.errors import PreparationError
-from manor.vagga.inputs.docker_engine import SNAPSHOTTER, IncompleteImage, pull_image, pull_into_engine
+from manor.vagga.inputs.docker_engine import DIGEST_FILE, SNAPSHOTTER, IncompleteImage, pull_image, pull_into_engine
 
 DOCKER = f"""#!/bin/sh
 cd "$(dirname "$0")"
 case "$1 $2 $API" in
+image*) exit 1 ;;
 info*) echo {SNAPSHOTTER} ;;
 version*) echo "$API" ;;
 "save --platform=linux/arm64 1.48") tar -cC arm64 manifest.json config ;;
@@ -49,9 +50,27 @@ def test_another_platform_from_an_older_engine_is_left_to_skopeo(pull):
         pull("1.45", "arm64")
 
 
-def test_a_failed_pull_does_not_fall_back_to_the_old_copy(pull, tmp_path):
-    cases = f"info) echo {SNAPSHOTTER} ;; image) echo amd64 1 ;; pull) echo 'no route to host' >&2; exit 1 ;;"
-    (tmp_path / "docker").write_text(f"#!/bin/sh\ncase $1 in {cases} esac\n")
-    pull_into_engine("app", "amd64", refresh=False)
+BUILT = {"Build": [{"Ref": "q3xu", "CreatedAt": "2027-01-10T08:00:00Z"}]}
+PULLED = {"Pull": [{"Repository": "docker.io/library/app"}]}
+
+
+def store_without_network(directory, **fields):
+    (directory / "image.json").write_text(json.dumps([{"Architecture": "amd64", "RepoDigests": ["app@d"], **fields}]))
+    script = DOCKER.replace("image*) exit 1", "pull*) echo 'no route to host' >&2; exit 1 ;;\nimage*) cat image.json")
+    (directory / "docker").write_text(script)
+
+
+@pytest.mark.parametrize("fields", [{}, {"Identity": PULLED}, {"Identity": BUILT | PULLED}])
+def test_a_failed_pull_does_not_fall_back_to_the_old_copy(pull, tmp_path, fields):
+    store_without_network(tmp_path, **fields)
+    pull_image("app", "amd64", tmp_path / "image", refresh=False)
+    assert (tmp_path / "image" / DIGEST_FILE).read_text() == "d"
     with pytest.raises(PreparationError, match="no route to host; to use the `app` that Docker has, leave out --pull"):
         pull_into_engine("app", "amd64", refresh=True)
+
+
+@pytest.mark.parametrize("fields", [{"RepoDigests": []}, {"Identity": BUILT}], ids=["classic", "containerd"])
+def test_a_refresh_takes_an_image_that_was_built_and_never_pushed(pull, tmp_path, fields):
+    store_without_network(tmp_path, **fields)
+    pull_image("app", "amd64", tmp_path / "image", refresh=True)
+    assert (tmp_path / "image/manifest.json").exists() and not (tmp_path / "image" / DIGEST_FILE).exists()

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from manor.vagga.inputs.build_credentials import VARIABLE
+from manor.vagga.inputs.docker_engine import SNAPSHOTTER
 from tests.cli.demo.docker import choose_image_store, client_environment, docker_node, forwarded, run
 from tests.deploy.compose.stand_in_images import files_layer
 from tests.vagga.dockerfiles.cases import docker_archive
@@ -202,11 +203,29 @@ def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_b
     name = "127.0.0.1:1/base"  # nothing listens there, in the engine's node
     subprocess.run(["docker", "tag", "base", name], env=project.environ, check=True)
     step = f"!Image 'docker://{name}'"
-    assert "leave out --pull or --refresh" in build(step, "--builder=docker", "--refresh", status=121)
-    build(step, "--builder=docker")
+    store = subprocess.check_output(["docker", "info", "--format={{.DriverStatus}}"], env=project.environ, text=True)
+    if SNAPSHOTTER in store:  # it does not say where an image came from
+        assert "leave out --pull or --refresh" in build(step, "--builder=docker", "--refresh", status=121)
+        build(step, "--builder=docker")
+    else:
+        build(step, "--builder=docker", "--refresh")
     assert (project.image("c") / "bin/busybox").is_file()
     build(f'!Dockerfile {{ context: app, text: "FROM {name}\\nRUN echo ran > /ran" }}', "--builder=buildah")
     assert (project.image("c") / "ran").read_text() == "ran\n"
+
+
+@pytest.mark.targets
+@pytest.mark.parametrize("engine", ["classic"], indirect=True)
+def test_a_refresh_takes_a_base_that_was_rebuilt_in_the_engine(build, project):
+    name = "127.0.0.1:1/own"  # nothing listens there, in the engine's node
+    step = f'!Dockerfile {{ context: app, text: "FROM {name}\\nRUN cat /stamp > /seen" }}'
+    for stamp, options in (("first", ()), ("second", ("--refresh",))):
+        text = f"FROM base\nRUN echo {stamp} > /stamp"
+        subprocess.run(
+            ["docker", "build", "-q", "-t", name, "-"], input=text, text=True, env=project.environ, check=True
+        )
+        build(step, "--builder=docker", *options)
+        assert (project.image("c") / "seen").read_text() == f"{stamp}\n"
 
 
 @pytest.mark.targets

@@ -59,12 +59,32 @@ class _SavedImage(msgspec.Struct, rename="pascal"):
     layers: list[str] | None = None
 
 
+class _Identity(msgspec.Struct, rename="pascal", frozen=True):
+    """The builds that gave an image, and the repositories that it was pulled from or pushed to."""
+
+    build: list[object] = []
+    pull: list[object] = []
+
+
+class _StoredImage(msgspec.Struct, rename="pascal"):
+    """An entry in the output of `docker image inspect`."""
+
+    architecture: str = ""
+    repo_digests: list[str] | None = None
+    identity: _Identity = _Identity()
+
+    @property
+    def in_registries(self) -> list[str]:
+        """Return its names with digests. The containerd store also lists them for an image that no registry has."""
+        return [] if self.identity.build and not self.identity.pull else self.repo_digests or []
+
+
 def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) -> None:
     """Export an image to a new directory. As in Compose, one that the engine has is not pulled again."""
     wanted = architecture or host_architecture()
     pull_into_engine(name, wanted, refresh=refresh)
     _export_architecture(name, wanted, to)
-    known_as = _docker("image", "inspect", "--format={{range .RepoDigests}}{{.}} {{end}}", "--", name).stdout.split()
+    known_as = _inspect(name).in_registries
     if digests := [other.partition("@")[2] for other in known_as if _repository(other) == _repository(name)]:
         (to / DIGEST_FILE).write_text(digests[0])
 
@@ -72,15 +92,34 @@ def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) 
 def pull_into_engine(name: str, architecture: str | None, *, refresh: bool) -> None:
     """Pull an image that the engine lacks. `refresh` also pulls one that it has from a registry."""
     wanted = architecture or host_architecture()
-    found = _docker("image", "inspect", "--format={{.Architecture}} {{len .RepoDigests}}", "--", name).stdout.split()
-    is_present = found[:1] == [wanted]
-    is_only_local = is_present and found[1:] == ["0"]
-    if not is_present or (refresh and not is_only_local):
+    image = _inspect(name)
+    is_present = image.architecture == wanted
+    if not is_present or (refresh and image.in_registries):
         result = _docker("pull", "--quiet", f"--platform=linux/{wanted}", "--", name)
         if result.returncode:
             problem = f"`docker pull` failed: {_last_line(result.stderr)}"
             remedy = f"; to use the `{name}` that Docker has, leave out --pull or --refresh" if is_present else ""
             raise PreparationError(problem + remedy)
+
+
+def refresh_bases(bases: Iterable[tuple[str, str | None]], *, uses_tags: bool) -> list[str]:
+    """Return the options with which a build gets the newest of these references and architectures.
+
+    `--pull` looks for each image in a registry. If the build uses one that only the engine has, pull the others here.
+    """
+    named = [(reference.removeprefix("docker://"), architecture) for reference, architecture in bases]
+    stored = (_inspect(name) for name, _ in named)
+    if not uses_tags and not any(image.architecture and not image.in_registries for image in stored):
+        return ["--pull"]
+    for name, architecture in named:
+        pull_into_engine(name, architecture, refresh=True)
+    return []
+
+
+def _inspect(name: str) -> _StoredImage:
+    """An image that the engine lacks has no architecture."""
+    result = _docker("image", "inspect", "--", name)
+    return _StoredImage() if result.returncode else msgspec.json.decode(result.stdout, type=list[_StoredImage])[0]
 
 
 def find_image_id(name: str) -> str | None:

@@ -352,12 +352,9 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             pulled += base["pulled"]
             downloads |= base["downloads"]
             triggers |= base["triggers"] or bool(step._parse(files).triggers())
-        if fetcher.refresh_before > 0 and uses_tags:  # `--pull` would look for those tags in a registry
-            unpinned = [image for image in self._pulled(parsed) if image.name not in pins]
-            for reference, architecture in map(self._source, unpinned):
-                docker_engine.pull_into_engine(reference.removeprefix("docker://"), architecture, refresh=True)
-        elif fetcher.refresh_before > 0:
-            options.append("--pull")
+        if fetcher.refresh_before > 0:
+            unpinned = [self._source(image) for image in self._pulled(parsed) if image.name not in pins]
+            options += docker_engine.refresh_bases(unpinned, uses_tags=uses_tags)
         pinned = {name: f"{pin.name}@{pin.digest}" for name, pin in pins.items()}
         replaced = self.image_contexts | pinned
         options += [f"--build-context={short_name(name)}={IMAGE_CONTEXT}{image}" for name, image in replaced.items()]
