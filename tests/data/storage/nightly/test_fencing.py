@@ -8,6 +8,9 @@ from functools import partial
 
 import pytest
 
+from manor.data.storage import attachment, conversion
+from manor.host.ceph import pool as ceph_pool
+from manor.host.volumes.disk import sealed_copy
 from manor.model.schedule_parts import Schedule
 from tests.data.storage.testbed import WAIT_S
 from tests.data.storage.traffic import request
@@ -31,7 +34,7 @@ def bed(deployed):
 
 
 def edit_code(bed, node, module, before, after):
-    (file,) = (bed.cluster.spec(node).disk / "usr/lib/manor").glob(f"lib/**/manor/{module}.py")
+    (file,) = (bed.cluster.spec(node).disk / "usr/lib/manor").glob(f"lib/**/{module.__name__.replace('.', '/')}.py")
     assert before in file.read_text()
     file.write_text(file.read_text().replace(before, after))
     for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):
@@ -170,7 +173,7 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
     bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     load = partial(bed.manor, "volumes", "load", "--yes", "files", tmp_path / "files.tar.gz")
-    with dying_before(bed, "volumes/disk/sealed_copy", "self.volume.swap_in(self._path)", load) as node:
+    with dying_before(bed, sealed_copy, "self.volume.swap_in(self._path)", load) as node:
         survivor = bed.cluster.address(bed.others(node)[0])
         assert bed.traffic.lost(survivor) == bed.traffic.acknowledged[-1:]
         assert "a load is complete" in bed.manor("volumes", "wait", "files")
@@ -181,7 +184,7 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
 
 @pytest.mark.parametrize(("line", "fails_over"), [("self.copy_out(final=True)", True), ("self.local.swap_in(", False)])
 def test_a_node_dies_while_the_volume_switches_to_its_disk(bed, line, fails_over):
-    with dying_before(bed, "storage/conversion", line, partial(bed.deploy, {"replicated": False})) as node:
+    with dying_before(bed, conversion, line, partial(bed.deploy, {"replicated": False})) as node:
         if fails_over:
             bed.check()
         else:
@@ -198,7 +201,7 @@ def test_a_node_dies_while_the_volume_switches_to_its_disk(bed, line, fails_over
 
 
 def test_without_sync_the_invariant_finds_lost_writes(bed):
-    with planted(bed, "storage/attachment", "remount,sync", "remount,async"):
+    with planted(bed, attachment, "remount,sync", "remount,async"):
         node = bed.holder()
         bed.traffic.write(bed.cluster.address(node), "uploads", 60)
         with bed.powered_off(node):
@@ -208,5 +211,5 @@ def test_without_sync_the_invariant_finds_lost_writes(bed):
 
 
 def test_without_an_exclusive_mapping_the_invariant_finds_two_writers(bed):
-    with planted(bed, "ceph/pool", '"exclusive,noshare', '"noshare'), bed.partitioned(bed.holder(), only=AGENTS_ONLY):
+    with planted(bed, ceph_pool, '"exclusive,noshare', '"noshare'), bed.partitioned(bed.holder(), only=AGENTS_ONLY):
         assert wait_until(bed.traffic.forks, "two writers", within_s=WAIT_S, tolerate=NODE_ERRORS)
