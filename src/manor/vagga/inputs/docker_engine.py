@@ -69,7 +69,9 @@ class _Identity(msgspec.Struct, rename="pascal", frozen=True):
 class _StoredImage(msgspec.Struct, rename="pascal"):
     """An entry in the output of `docker image inspect`."""
 
+    id: str | None = None
     architecture: str = ""
+    config: msgspec.Raw = msgspec.Raw()
     repo_digests: list[str] | None = None
     identity: _Identity = _Identity()
 
@@ -105,7 +107,8 @@ def pull_into_engine(name: str, architecture: str | None, *, refresh: bool) -> N
 def refresh_bases(bases: Iterable[tuple[str, str | None]], *, uses_tags: bool) -> list[str]:
     """Return the options with which a build gets the newest of these references and architectures.
 
-    `--pull` looks for each image in a registry. If the build uses one that only the engine has, pull the others here.
+    Only `--pull` reaches a builder that has a store of its own, but it looks for each image in a registry.
+    So if the build uses an image that only the engine has, pull the others here.
     """
     named = [(reference.removeprefix("docker://"), architecture) for reference, architecture in bases]
     stored = (_inspect(name) for name, _ in named)
@@ -123,14 +126,12 @@ def _inspect(name: str) -> _StoredImage:
 
 
 def find_image_id(name: str) -> str | None:
-    result = _docker("image", "inspect", "--format={{.Id}}", "--", name)
-    return None if result.returncode else result.stdout.strip()
+    return _inspect(name).id
 
 
 def image_config(name: str) -> bytes | None:
     """Return the JSON config of an image that the engine has."""
-    result = _docker("image", "inspect", "--format={{json .Config}}", "--", name)
-    return None if result.returncode else result.stdout.encode()
+    return bytes(_inspect(name).config) or None
 
 
 def _repository(name: str) -> str:
