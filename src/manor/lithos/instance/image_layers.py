@@ -140,7 +140,7 @@ def attributes_layer(cache: Path, image: Path, first_id: int) -> Iterator[Path |
                 _unmount(layer)  # an interrupted build
                 _fill_cache(layer, image, first_id)
                 (layer / "complete").touch()
-        yield layer / "upper" if (layer / "upper").exists() else None
+        yield layer / UPPER if (layer / UPPER).exists() else None
 
 
 def _image_stamp(image: Path) -> str:
@@ -162,7 +162,7 @@ def _fill_cache(layer: Path, image: Path, first_id: int) -> None:
     if deleted or any(needed):
         mounts.mount("layer", layer, "tmpfs", MOUNT_FLAGS, "mode=0700,nr_inodes=0")
         namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, needed))
-        restore_links(layer / "upper", needed.linked, read_links(image))
+        restore_links(layer / UPPER, needed.linked, read_links(image))
         _write_whiteouts(layer / DELETIONS, deleted)
 
 
