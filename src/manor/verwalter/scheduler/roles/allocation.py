@@ -377,7 +377,7 @@ def _record_departures(role: RoleRound, key: str, before: Mapping[str, Counts]) 
 
 def _count_survivors(role: RoleRound, key: str, host: str, before: Counts, counts: Counts) -> int:
     """Count the instances that are added to a node but run there already, because it was only presumed dead."""
-    names = role.instance_names(key, role.state.slot, host, counts[host])[before.get(host, 0) :]
+    names = role.instance_names(key, role.state.slot, host, counts[host])[before.get(host, 0) : counts[host]]
     running = {name for name, instance in (role.nodes[host].instances or {}).items() if instance.state != "stopping"}
     return sum(f"{role.sandbox}/{name}" in running for name in names)
 

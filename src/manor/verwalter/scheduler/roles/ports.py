@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final
 
 from manor.config.errors import ManorError
@@ -19,7 +20,7 @@ RESTS_MS: Final = 60_000  # before a released port is reused
 _Owner = tuple[str, str]  # role and daemon
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PortAllocator:
     """All ports of the cluster in one round."""
 
@@ -28,6 +29,17 @@ class PortAllocator:
     now: int
     _used: dict[str, dict[_Owner, set[int]]] = field(default_factory=lambda: defaultdict(dict), init=False)  # by host
     _indexed: dict[_Owner, Mapping[str, Counts]] = field(default_factory=dict, init=False)
+
+    @cached_property
+    def _unplaced(self) -> dict[str, dict[_Owner, set[int]]]:
+        """Return, by host, the ports that were kept for instances on a node that was presumed dead."""
+        found: dict[str, dict[_Owner, set[int]]] = defaultdict(dict)
+        for name, role in self.rounds.items():
+            for key, slots in role.state.ports.items():
+                for slot, hosts in slots.items():
+                    for host in hosts.keys() - role.state.place.get(key, {}).get(slot, {}).keys():
+                        found[host].setdefault((name, key), set()).update(_ports_of(role, key, slot, host))
+        return found
 
     def _update_index(self) -> None:
         """Index the ports of each daemon that was placed since the last call. Placing replaces its `place` entry."""
@@ -47,7 +59,7 @@ class PortAllocator:
     def _taken(self, node: Node, owner: _Owner) -> set[int]:
         released = self.cluster.released.get(node.host, {})
         found = {int(port) for port, at in released.items() if self.now - at < RESTS_MS}
-        others = self._used[node.host].copy()
+        others = self._unplaced[node.host] | self._used[node.host]
         others.pop(owner, None)
         return found.union(*others.values(), *[range(one.first, one.last + 1) for one in node.reserved_ports])
 
@@ -61,12 +73,18 @@ class PortAllocator:
         return found
 
     def give(self, role: RoleRound, key: str, daemon: Daemon, placed: Placed) -> None:
-        """Give new instances the lowest free number and ports, and record those of removed ones as released."""
+        """Give new instances the lowest free number and ports, and record those of removed ones as released.
+
+        Those on a dead node are kept until it is back, because they may still run there.
+        """
         self._update_index()
         before = role.state.ports.get(key, {})
         ports: Ports = {key: {}}
         own: dict[str, set[int]] = defaultdict(set)
+        absent = {*self.cluster.died, *self.cluster.returning}
         for slot, counts in placed.slots.items():
+            if kept := {host: one for host, one in before.get(slot, {}).items() if host in absent}:
+                ports[key][slot] = kept
             for host, count in counts.items():
                 known = sorted(before.get(slot, {}).get(host, {}).items(), key=lambda item: int(item[0]))
                 ports[key].setdefault(slot, {})[host] = dict(known[:count])
