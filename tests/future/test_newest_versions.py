@@ -22,6 +22,7 @@ WAIT_S = 300
 ORDERS_PORT = 8002  # the ledger has its usual one
 NTFY_PORT = 2586
 ALERTS = 50
+CUSTOMERS = 6
 # On a busy machine, RabbitMQ takes minutes to start, and its own health check starts a second Erlang each time.
 PRODUCTION = f"""
 services:
@@ -162,7 +163,7 @@ def test_a_large_outage_reaches_ntfy(user):
 def test_the_ordinary_project_is_served_over_https_and_updated_under_traffic(user, project):
     user.wait_for_version(1)
     orders.set_version(project, 2)
-    with orders.traffic(sites(user), "update", per_second=2) as requests:
+    with orders.traffic(sites(user), "update", per_second=2, customers=CUSTOMERS) as requests:
         user.manor(project, "deploy")
         user.wait_for_version(2)
     print(f"{len(requests)} requests, longest wait {max(request.wait_s for request in requests):.1f} s")
@@ -220,7 +221,7 @@ def test_an_update_of_libc_on_all_nodes_at_once_fails_no_request(user, project, 
     holder = storage.holder()
     ledger = storage.runs_app(holder)
     with (
-        orders.traffic(sites(user), program, per_second=5) as requests,
+        orders.traffic(sites(user), program, per_second=5, customers=CUSTOMERS) as requests,
         storage.traffic.running(),
         ThreadPoolExecutor() as pool,
     ):

@@ -163,9 +163,10 @@ class Request:
 
 
 @contextlib.contextmanager
-def traffic(sites, label, per_second):
+def traffic(sites, label, per_second, customers=None):
     """Send requests to the sites in turn, at a fixed rate however slow the responses are (an open loop).
 
+    A number of `customers` limits the requests that wait at once, so that a starved machine builds up no backlog.
     Of five requests, three list the orders, one places an order, and one places an order with an attachment.
     `label` makes the items unique. Yields the list of requests, which all have their result after the block.
     """
@@ -179,6 +180,8 @@ def traffic(sites, label, per_second):
             due = started + number / per_second
             if done.wait(due - time.monotonic()):
                 break
+            if customers and sum(not future.done() for future in sent) >= customers:
+                continue
             item = f"{label}-{number}" if number % 5 in (0, 2) else None
             requests.append(Request(site, due, item, has_attachment=number % 5 == 0))
             sent.append(pool.submit(requests[-1].send))
