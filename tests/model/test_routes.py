@@ -48,6 +48,11 @@ def test_the_first_project_keeps_its_domain_or_port(one, other, conflict):
         assert [route.role for route in scheduled_routes(schedule(after, blog=second))] == ["blog"]
 
 
+def test_the_remedy_for_a_copy_of_a_project_is_another_domain():
+    after = schedule(schedule({}, shop="a.test:80"), copy="a.test:80", shop="a.test:80")
+    assert "give `copy` another, or first remove it from `shop`" in str(after["network"]["errors"])
+
+
 @pytest.mark.parametrize("text", ["a.test", "a; b:80", "a\n:80", "~a:80", "$host:80", "a.*:80", "a:0", "8379:80x"])
 def test_text_that_is_no_route_is_refused(text):
     for parse in (parse_domain, parse_published):

@@ -316,7 +316,9 @@ def _conflict_remedy(route: Route, rival: Route) -> str:
     if route.is_web and rival.is_web and not (route.domain or rival.domain):
         return "to share the port, name the domains of one of them in `domains`"
     if not (route.domain and rival.domain) or route.is_wildcard == rival.is_wildcard:
-        return "remove one of the two"
+        if route.role == rival.role:
+            return "remove one of the two"
+        return f"give `{route.role}` another, or first remove it from `{rival.role}`"
     exact = rival if route.is_wildcard else route
     return f"to serve both, an administrator can run `manor sandbox allow {exact.role} --domain {exact.domain}`"
 
