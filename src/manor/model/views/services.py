@@ -50,6 +50,11 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
         """Whether an instance serves at this moment, if only between two crashes."""
         return self.ready > 0 or any(instance.between_crashes for instance in self.instances)
 
+    @property
+    def is_held_back(self) -> bool:
+        """Whether it is meant to run, but gets no instances until something else has happened."""
+        return self.state == "starting" and not self.instances
+
 
 def manual_counts(schedule: Schedule, project: str) -> dict[str, Override]:
     """Return the services whose instance count an operator has set."""

@@ -159,7 +159,7 @@ def _describe_unsettled(agent: Client, goal: Goal, service: ServiceStatus, error
     cause = visible(str(error))
     if isinstance(error, DeadlineExceeded) and service.error:
         cause += f": {visible(service.error)}"
-    command = "manor status" if service.state == "unplaced" else f"manor logs {name}"
+    command = "manor status" if service.state == "unplaced" or service.is_held_back else f"manor logs {name}"
     if service.service not in goal.counts:
         return f"{goal.done}, but {name} is not ready: {cause}; see `{command}`"
     from manor.deploy.deployment.execute.last_lines import process_log_lines
