@@ -101,7 +101,7 @@ def test_a_bucket_that_cannot_be_read_is_refused(node, bucket):
 
 
 def test_the_upload_before_a_restore_gives_up_on_a_full_bucket(node, bucket, monkeypatch):
-    monkeypatch.setattr(on_node, "_CATCH_UP_WITHIN_S", 3)
+    monkeypatch.setattr(on_node, "CATCH_UP_WITHIN_S", 3)
     pin_volume(node)
     turn_on(node)
     node.update_status(KEY, continuity=Continuity(every_s=300))
