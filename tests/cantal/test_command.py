@@ -105,6 +105,7 @@ def test_the_table_of_top(agents: list[Agent], what: tuple[str, ...]) -> None:
 def test_top_on_a_terminal_ends_with_q(agents: list[Agent]) -> None:
     pid, terminal = pty.fork()
     if not pid:
+        os.environ["LINES"] = "10000"  # the busiest processes come first, and the machine may have many
         os.execv(CANTAL, [CANTAL, "top", "--processes", "--url", f"http://{agents[0].address}"])
     seen = b""
     while b"q quit" not in seen:
