@@ -9,6 +9,7 @@ SLOW_POLL_S: Final = 1.0  # for one that takes long, or whose check repeats a ch
 
 STAYS_UP_S: Final = 3.0  # an update's default `min-age`
 SCHEDULED_WITHIN_S: Final = 3.0  # the queried node's schedule may be behind the leader's
+SEEN_WITHIN_S: Final = 10.0  # a release or a request that was just sent shows in the queried node's schedule
 REPORT_ARRIVES_WITHIN_S: Final = 10.0  # a healthy node tells the leader of a change, also a new leader
 REJOINS_WITHIN_S: Final = 15.0  # a verwalter that restarts, as in an upgrade, is in touch with the others again
 SSH_RESPONDS_WITHIN_S: Final = 20.0

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from manor.deploy.client.conditions.first_jobs import FirstJobs
 from manor.deploy.client.conditions.reports import require_reports
 from manor.deploy.client.conditions.services import awaited_start, changing_nodes, combine, is_stuck, settles_within_s
 from manor.deploy.client.conditions.settling import StateAges
-from manor.deploy.client.conditions.updates import SEEN_WITHIN_S
 from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
 from manor.deploy.client.wait import EVERY_S, Done, Failed, Outcome, Waiting
 from manor.model.rules.starts import STARTED_AFTER_MS
@@ -69,33 +69,36 @@ def _remedy(project: str, service: str) -> str:
     return f"see `manor logs {project}/{service}`, or add --no-deps"
 
 
-def setup_finished(project: str, version: str | None, snapshot: ClusterSnapshot) -> Outcome[None]:
+@dataclass
+class SetupFinished:
     """The release is in force, and the jobs that it starts with have succeeded."""
-    view = snapshot.view
-    state = view.schedule.state_of(project)
-    if project not in view.projects or state is None or version not in (None, state.version):
-        return Waiting(f"the release of {project} to be scheduled", remedy="see `manor status`")
-    if state.preparing_ts is None:
-        return Done(None)
-    # A node that lags behind may still have the failure of the last attempt.
-    if (failed := min(state.preparing_errors, default=None)) and snapshot.waited_s >= SEEN_WITHIN_S:
-        return Failed(f"{failed} has failed; {_remedy(project, failed)}")
-    services = view.services(project)
-    for name, service in services.items():
-        last = service.job.last if service.job and not service.job.running else None
-        if state.preparing_tries > 1 and last is not None and last.status != "done":
-            return Failed(f"{name} has failed; {_remedy(project, name)}")
-        if is_stuck(service, 0):
-            return Failed(f"{name} is failing: {service.error}; {_remedy(project, name)}")
-    role = view.project(project)
-    nodes = {node for service in services.values() for node in changing_nodes(view, service)}
-    is_migrating = any(job.running for job in role.jobs.values())
-    return Waiting(
-        role.waits_for or "the dependencies to start",
-        nodes | {run.host for run in state.runs.values()},
-        remedy="see `manor status`",
-        within_s=math.inf if is_migrating else settles_within_s(role),
-    )
+
+    project: str
+    version: str | None
+    _first_jobs: FirstJobs = field(default_factory=FirstJobs, init=False)
+
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[None]:
+        project, view = self.project, snapshot.view
+        state = view.schedule.state_of(project)
+        if project not in view.projects or state is None or self.version not in (None, state.version):
+            return Waiting(f"the release of {project} to be scheduled", remedy="see `manor status`")
+        if state.preparing_ts is None:
+            return Done(None)
+        if failed := self._first_jobs.find_failed(snapshot, project):
+            return Failed(f"{failed} has failed; {_remedy(project, failed)}")
+        services = view.services(project)
+        for name, service in services.items():
+            if is_stuck(service, 0):
+                return Failed(f"{name} is failing: {service.error}; {_remedy(project, name)}")
+        role = view.project(project)
+        nodes = {node for service in services.values() for node in changing_nodes(view, service)}
+        is_migrating = any(job.running for job in role.jobs.values())
+        return Waiting(
+            role.waits_for or "the dependencies to start",
+            nodes | {run.host for run in state.runs.values()},
+            remedy="see `manor status`",
+            within_s=math.inf if is_migrating else settles_within_s(role),
+        )
 
 
 def volumes_pinned(project: str, volumes: Collection[str], snapshot: ClusterSnapshot) -> Outcome[ClusterView]:

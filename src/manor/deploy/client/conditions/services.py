@@ -8,20 +8,19 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from manor.deploy.client.conditions.first_jobs import FirstJobs
 from manor.deploy.client.conditions.reports import require_reports, unreported_nodes
 from manor.deploy.client.conditions.settling import StateAges
 from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
 from manor.deploy.client.timeouts import REPORTED_WITHIN_S, SCHEDULED_WITHIN_S, SETTLES_WITHIN_S
 from manor.deploy.client.wait import Done, Failed, Outcome, Unknown, Waiting
-from manor.model.responses import JobRun, NodeInfo, Phase, RoleInfo
-from manor.model.rules.waits import WaitKind
+from manor.model.responses import NodeInfo, Phase, RoleInfo
 from manor.model.views.services import ServiceStatus
 
 SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
 PLACED_WITHIN_S: Final = 30.0  # a node may first have to fetch the image
 _BEYOND_UP_TIMEOUT_S: Final = 180.0  # so that the scheduler, which knows the cause, gives up first
 _WAITS_NAMED: Final = 3
-_FOR_FIRST_JOB: Final = (WaitKind.FIRST_JOB.name.lower(), WaitKind.FIRST_JOB_RETRY.name.lower())
 
 
 def settles_within_s(role: RoleInfo) -> float:
@@ -68,7 +67,7 @@ class ServicesSettled(msgspec.Struct):
     culprit: ServiceStatus | None = None  # of the last outcome, unless that was Done
     _ages: StateAges = msgspec.field(default_factory=StateAges)
     _loops: dict[tuple[str, str], int] = {}  # restarts when first seen in one
-    _last_runs: dict[str, JobRun | None] = {}  # when the job was first awaited
+    _first_jobs: FirstJobs = msgspec.field(default_factory=FirstJobs)
 
     def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[ServiceStatus]]:
         view = snapshot.view
@@ -78,13 +77,14 @@ class ServicesSettled(msgspec.Struct):
             self.culprit = None
             return Failed(f"{self.project}/{removed[0]} was removed meanwhile; see `manor ps`")
         services = [service for name, service in deployed.items() if name in self.counts or name in self.ready]
+        failed_job = self._first_jobs.find_failed(snapshot, self.project) if services else None
         for service in services:
             if self._has_failed(snapshot, service):
                 self.culprit = service
                 return Failed(service.error or service.state)
-            if service.is_held_back and self._has_count(service) and (job := self._failing_first_job(snapshot)):
+            if failed_job and service.is_held_back and self._has_count(service):
                 self.culprit = service
-                return Failed(f"it waits for {job}, which has failed")
+                return Failed(f"it waits for {failed_job}, which has failed")
         awaited = [(service, waiting) for service in services if (waiting := self._awaited(snapshot, service))]
         if not awaited:
             return Done([deployed[name] for name in self.counts])
@@ -108,16 +108,6 @@ class ServicesSettled(msgspec.Struct):
             for instance in looping
         )
         return has_crashed_again or is_stuck(service, snapshot.waited_s)
-
-    def _failing_first_job(self, snapshot: ClusterSnapshot) -> str | None:
-        """Return the job that a first release waits for, if it is not retried or has failed during this wait."""
-        role = snapshot.view.project(self.project)
-        if not role.wait_info or role.wait_info.kind not in _FOR_FIRST_JOB:
-            return None
-        job = role.wait_info.subject
-        last = role.jobs[job].last
-        has_failed_again = last != self._last_runs.setdefault(job, last) and last is not None and last.status != "done"
-        return job if has_failed_again or (job in role.given_up and snapshot.waited_s >= SCHEDULED_WITHIN_S) else None
 
     def _awaited(self, snapshot: ClusterSnapshot, service: ServiceStatus) -> Waiting | None:
         view = snapshot.view

@@ -9,22 +9,22 @@ from typing import Final
 import msgspec
 
 from manor.deploy.client.snapshot import ClusterSnapshot
-from manor.deploy.client.timeouts import SCHEDULED_WITHIN_S
+from manor.deploy.client.timeouts import SCHEDULED_WITHIN_S, SEEN_WITHIN_S
 from manor.deploy.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import RoleInfo
 from manor.model.role_state import Slot
 from manor.model.versions import version_key
 from manor.model.views.migrations import pending_jobs
 
-# A schedule lists only the newest versions. After this long the request is sent anyway, and the scheduler decides.
-SEEN_WITHIN_S: Final = 10.0
-
 # How long to wait for the update of another deployment.
 UPDATE_WITHIN_S: Final = 1800.0
 
 
 def release_listed(project: str, version: str, snapshot: ClusterSnapshot) -> Outcome[RoleInfo]:
-    """The scheduler has seen a release that was just published."""
+    """The scheduler has seen a release that was just published.
+
+    A schedule lists only the newest versions, so the wait also ends without that, and the scheduler decides.
+    """
     role = snapshot.roles.get(project) or RoleInfo()
     listed = [*role.versions, *role.bad_versions]
     if listed and version not in listed and snapshot.waited_s < SEEN_WITHIN_S:

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from manor.deploy.client.conditions.runs import setup_finished, volumes_pinned
+from manor.deploy.client.conditions.runs import SetupFinished, volumes_pinned
 from manor.deploy.client.connection import Connection
 from manor.deploy.client.snapshot import ClusterView
 from manor.deploy.client.timeouts import SETTLES_WITHIN_S
@@ -60,7 +60,7 @@ def _without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
 
 def wait_for_jobs(agent: Client, project: str, version: str | None, say: Callable[[str], None]) -> None:
     """Wait until the release is in force, and the jobs that it starts with have succeeded. Raises ManorError."""
-    Connection(agent, say).wait(partial(setup_finished, project, version), within_s=SETTLES_WITHIN_S)
+    Connection(agent, say).wait(SetupFinished(project, version), within_s=SETTLES_WITHIN_S)
 
 
 def wait_for_pins(agent: Client, project: str, volumes: Collection[str]) -> ClusterView:
