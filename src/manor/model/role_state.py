@@ -18,6 +18,7 @@ import msgspec
 
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.data_observation import DataObservation
+from manor.model.declaration import PortRange
 from manor.model.ingress.maintenance import Maintenance
 from manor.model.open_port import OpenPort
 from manor.model.overtaking import UnchangedDeployment
@@ -58,6 +59,8 @@ class Setup(_Fixed, frozen=True, kw_only=True):
     image: str
     config: str
     variables: dict[str, str] = {}
+    # Each instance gets a port of its own for each of these variables.
+    ports: dict[str, PortRange] = {}
     cpu: float | None = None
     memory: int | None = None
     volumes: list[str] = []

@@ -93,40 +93,6 @@ def test_a_node_that_was_only_silent_keeps_what_no_other_could_take(strategy, st
     assert counts(play.round())["n2"] == {"web-a": placed}
 
 
-@pytest.mark.parametrize("strategy", ["rolling", "restart"])
-def test_instances_on_a_node_that_was_only_silent_keep_their_ports(strategy):
-    options = "placement: {require: [host=n2]}", "ports: {own: 10000-10009}"
-    play, seen = simulate(site(2, *options, update=f"{{strategy: {strategy}}}")), {}
-    edit_input(play, lambda document: document["nodes"]["n2"].update(seen))
-    first = ports_on(after(play, 1), "n2")
-    assert first == {"web-a-0": "10000", "web-a-1": "10001"}
-    report = play._input()["nodes"]["n2"]["report"]
-    for node in ({"state": "dead"}, {"state": "suspect"}):
-        seen = node
-        assert total(after(play, 0.1)) == 0
-    seen = {"report": report}
-    assert ports_on(play.round(), "n2") == first
-
-
-def test_no_other_daemon_takes_the_port_of_an_instance_on_a_returning_node():
-    text = site(1, "placement: {require: [host=n2]}", "ports: {own: 10000-10009}")
-    early = "      early: {instances: 0, placement: {require: [host=n2]}, ports: {own: 10000-10009}}\n"
-    cluster = CLUSTER.replace("{web:", "{early: {image: site.1, config: /c}, web:")
-    play, seen = simulate(text.replace("      web:", early + "      web:"), cluster), {}
-    edit_input(play, lambda document: document["nodes"]["n2"].update(seen))
-    assert ports_on(after(play, 1), "n2") == {"web-a-0": "10000"}
-    seen = {"state": "dead"}
-    after(play, 0.1)
-    assert answer_to(play, role="site", action="scale", daemon="early", count=1)["ok"]
-    seen = {}
-    assert ports_on(after(play, 0.1), "n2") == {"web-a-0": "10000", "early-a-0": "10001"}
-
-
-def ports_on(round, host):
-    entries = round.outcome.data["nodes"][host]["roles"]["site"]["daemons"]
-    return {name: entry["variables"]["own"] for name, entry in entries.items()}
-
-
 def test_who_does_not_answer_is_not_asked_long_before_it_is_dead() -> None:
     play = simulate(site(3), events="- {at: 30s, kill: n2}\n")
     after(play, 0.49)

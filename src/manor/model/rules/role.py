@@ -437,6 +437,7 @@ def daemon_setup(process: ServiceRecord, daemon: Daemon) -> Setup:
         image=process.image,
         config=process.config or "",
         variables=daemon.variables,
+        ports=dict(daemon.ports),
         cpu=needs.cpu,
         memory=needs.memory,
         volumes=sorted({*process.named_volumes, *daemon.volumes}),

@@ -174,8 +174,7 @@ class Allocator:
         for slot, counts in kept.items():
             for host, count in counts.items():
                 placed.slots.setdefault(slot, {})[host] = count
-        if daemon.ports:
-            self.ports.give(role, key, daemon, placed)
+        self.ports.give(role, key, placed)
         slots = {slot: dict(sorted(counts.items())) for slot, counts in sorted(placed.slots.items()) if counts}
         state.place = {
             **{name: one for name, one in state.place.items() if name != key},
@@ -312,7 +311,7 @@ class Allocator:
             needs={
                 slot: amounts(setup.cpu, setup.memory) if setup is not None else {} for slot, setup in setups.items()
             },
-            most=self.ports.room(role, key, daemon) if daemon.ports else {},
+            most=self.ports.room(role, key),
             avoid=self._avoided(role.name, key),
             locations=locations,
             homes=None if key in role.hosts else _find_homes(role, key, daemon),

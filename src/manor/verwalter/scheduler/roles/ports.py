@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import operator
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.config.errors import ManorError
-from manor.model.declaration import Daemon
-from manor.model.role_state import ClusterState, Ports
+from manor.model.declaration import Daemon, PortRange
+from manor.model.role_state import ClusterState
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.placement import Counts, Placed
@@ -18,6 +20,10 @@ from manor.verwalter.scheduler.roles.placement import Counts, Placed
 RESTS_MS: Final = 60_000  # before a released port is reused
 
 _Owner = tuple[str, str]  # role and daemon
+# A daemon's entries in `place` and in `ports`, by slot and host. Only the latter has the nodes that are presumed dead.
+_Hosts = tuple[Mapping[str, Mapping[str, object]] | None, ...]
+_NOWHERE: Final[_Hosts] = (None, None)
+_Instances = dict[str, dict[str, int]]  # of one slot on one host: index -> variable -> port
 
 
 @dataclass(frozen=True)
@@ -28,94 +34,137 @@ class PortAllocator:
     cluster: ClusterState
     now: int
     _used: dict[str, dict[_Owner, set[int]]] = field(default_factory=lambda: defaultdict(dict), init=False)  # by host
-    _indexed: dict[_Owner, Mapping[str, Counts]] = field(default_factory=dict, init=False)
-
-    @cached_property
-    def _unplaced(self) -> dict[str, dict[_Owner, set[int]]]:
-        """Return, by host, the ports that were kept for instances on a node that was presumed dead."""
-        found: dict[str, dict[_Owner, set[int]]] = defaultdict(dict)
-        for name, role in self.rounds.items():
-            for key, slots in role.state.ports.items():
-                for slot, hosts in slots.items():
-                    for host in hosts.keys() - role.state.place.get(key, {}).get(slot, {}).keys():
-                        found[host].setdefault((name, key), set()).update(_ports_of(role, key, slot, host))
-        return found
+    _indexed: dict[_Owner, _Hosts] = field(default_factory=dict, init=False)
 
     def _update_index(self) -> None:
-        """Index the ports of each daemon that was placed since the last call. Placing replaces its `place` entry."""
-        current = {(name, key): slots for name, role in self.rounds.items() for key, slots in role.state.place.items()}
+        """Index the ports of each daemon that was placed since the last call."""
+        current = {
+            (name, key): (role.state.place.get(key), role.state.ports.get(key))
+            for name, role in self.rounds.items()
+            for key in role.state.place.keys() | role.state.ports.keys()
+        }
         for owner in current.keys() | self._indexed.keys():
-            if current.get(owner) is self._indexed.get(owner):
+            old, new = self._indexed.get(owner, _NOWHERE), current.get(owner, _NOWHERE)
+            if all(map(operator.is_, old, new)):  # placing replaces both entries
                 continue
-            for counts in self._indexed.pop(owner, {}).values():
-                for host in counts:
-                    self._used[host].pop(owner, None)
-            for slot, counts in current.get(owner, {}).items():
-                for host in counts:
-                    if ports := _ports_of(self.rounds[owner[0]], owner[1], slot, host):
-                        self._used[host].setdefault(owner, set()).update(ports)
-        self._indexed.update(current)
+            for _, host in _slots_and_hosts(old):
+                self._used[host].pop(owner, None)
+            for slot, host in _slots_and_hosts(new):
+                if ports := _ports_of(self.rounds[owner[0]], owner[1], slot, host):
+                    self._used[host].setdefault(owner, set()).update(ports)
+            self._indexed[owner] = new
 
     def _taken(self, node: Node, owner: _Owner) -> set[int]:
         released = self.cluster.released.get(node.host, {})
         found = {int(port) for port, at in released.items() if self.now - at < RESTS_MS}
-        others = self._unplaced[node.host] | self._used[node.host]
-        others.pop(owner, None)
-        return found.union(*others.values(), *[range(one.first, one.last + 1) for one in node.reserved_ports])
+        others = [ports for other, ports in self._used[node.host].items() if other != owner]
+        return found.union(*others, *[range(one.first, one.last + 1) for one in node.reserved_ports])
 
-    def room(self, role: RoleRound, key: str, daemon: Daemon) -> dict[str, int]:
-        """Return, by host name, how many instances can have a port of each range."""
+    def room(self, role: RoleRound, key: str) -> dict[str, int]:
+        """Return, by host name, how many instances can have a port of each range; nothing without `ports`."""
+        state = role.state
+        declared = _ranges(role, key, state.slot if state.update is None else state.update.growing)
+        if not declared:
+            return {}
         self._update_index()
-        found, ranges = {}, [set(range(one.first, one.last + 1)) for one in daemon.ports.values()]
+        found, ranges = {}, [set(range(one.first, one.last + 1)) for one in declared.values()]
         for host, node in role.nodes.items():
             taken = self._taken(node, (role.name, key))
             found[host] = min(len(one) - len(one & taken) for one in ranges)
         return found
 
-    def give(self, role: RoleRound, key: str, daemon: Daemon, placed: Placed) -> None:
-        """Give new instances the lowest free number and ports, and record those of removed ones as released.
-
-        Those on a dead node are kept until it is back, because they may still run there.
-        """
-        self._update_index()
+    def give(self, role: RoleRound, key: str, placed: Placed) -> None:
+        """Give new instances the lowest free number and ports, and record those of removed ones as released."""
         before = role.state.ports.get(key, {})
-        ports: Ports = {key: {}}
-        own: dict[str, set[int]] = defaultdict(set)
-        absent = {*self.cluster.died, *self.cluster.returning}
-        for slot, counts in placed.slots.items():
-            if kept := {host: one for host, one in before.get(slot, {}).items() if host in absent}:
-                ports[key][slot] = kept
-            for host, count in counts.items():
-                known = sorted(before.get(slot, {}).get(host, {}).items(), key=lambda item: int(item[0]))
-                ports[key].setdefault(slot, {})[host] = dict(known[:count])
-                own[host] |= {port for _, one in known[:count] for port in one.values()}
+        slots = {slot: counts for slot, counts in placed.slots.items() if _ranges(role, key, slot)}
+        if not (before or slots):
+            return
+        self._update_index()
+        ports = {slot: self._kept(role, key, slot, counts) for slot, counts in slots.items()}
         for slot, hosts in before.items():
             for host, indexes in hosts.items():
-                for index in indexes.keys() - ports[key].get(slot, {}).get(host, {}).keys():
+                for index in indexes.keys() - ports.get(slot, {}).get(host, {}).keys():
                     released = {str(port): self.now for port in indexes[index].values()}
                     self.cluster.released[host] = {**self.cluster.released.get(host, {}), **released}
-        for slot, counts in placed.slots.items():
+        for slot, counts in slots.items():
             for host, count in counts.items():
-                here = ports[key][slot][host]
-                while len(here) < count:
-                    taken = self._taken(role.nodes[host], (role.name, key))
-                    index = next(str(number) for number in range(count) if str(number) not in here)
-                    here[index] = {}
-                    for variable, one in sorted(daemon.ports.items()):
-                        taken |= own[host]
-                        free = (port for port in range(one.first, one.last + 1) if port not in taken)
-                        if (port := next(free, None)) is None:  # placement counts each range by itself
-                            raise ManorError(f"{key}: no free port in {one.first}-{one.last} on {host}; widen `ports`")
-                        here[index][variable] = port
-                        own[host].add(here[index][variable])
-        role.state.ports = {**role.state.ports, **ports}
+                here = ports[slot].setdefault(host, {})
+                if len(here) == count:
+                    continue
+                taken = self._taken(role.nodes[host], (role.name, key))
+                taken.update(*(_all_of(hosts.get(host, {})) for hosts in ports.values()))
+                for index in [str(number) for number in range(count) if str(number) not in here][: count - len(here)]:
+                    here[index] = _take(key, host, _ranges(role, key, slot), taken)
+        role.state.ports = {**role.state.ports, key: {slot: hosts for slot, hosts in ports.items() if hosts}}
+
+    def _kept(self, role: RoleRound, key: str, slot: str, counts: Counts) -> dict[str, _Instances]:
+        """Return, by host, the instances that keep their ports. Those on a dead node may still run, so they do."""
+        ranges, kept = _ranges(role, key, slot), {}
+        for host, instances in role.state.ports.get(key, {}).get(slot, {}).items():
+            is_absent = host in self.cluster.died or host in self.cluster.returning
+            indexes = sorted(instances, key=int)[: counts.get(host, None if is_absent else 0)]
+            if indexes and _fit(instances, ranges):  # the slot may have been reused while the node was dead
+                kept[host] = {index: instances[index] for index in indexes}
+        return kept
+
+
+def recover_ranges(role: RoleRound) -> None:
+    """Add the ranges to slots that a leader of 1.1.0 has stored, which have only the ports that it gave out.
+
+    If those are not what is declared, the slot gets ranges that differ too, and so an update follows.
+    """
+    state = role.state
+    for key, slots in state.ports.items():
+        for name in slots.keys() & state.slots.keys():
+            slot = state.slots[name]
+            given = [one for instances in slots[name].values() for one in instances.values()]
+            if key not in slot.daemons or slot.daemons[key].ports or not given:
+                continue
+            ranges = role.role_of(slot).daemons.get(key, Daemon()).ports
+            if not all(_fit(instances, ranges) for instances in slots[name].values()):
+                numbers = [port for ports in given for port in ports.values()]
+                ranges = dict.fromkeys(given[0], PortRange(first=min(numbers), last=max(numbers)))
+            setup = replace(slot.daemons[key], ports=dict(ranges))
+            state.slots[name] = replace(slot, daemons={**slot.daemons, key: setup})
+
+
+def _ranges(role: RoleRound, key: str, slot: str) -> Mapping[str, PortRange]:
+    setup = role.state.slots[slot].daemons.get(key) if slot in role.state.slots else None
+    return {} if setup is None else setup.ports
+
+
+def _fit(instances: _Instances, ranges: Mapping[str, PortRange]) -> bool:
+    return all(
+        ports.keys() == ranges.keys() and all(one.first <= ports[name] <= one.last for name, one in ranges.items())
+        for ports in instances.values()
+    )
+
+
+def _take(key: str, host: str, ranges: Mapping[str, PortRange], taken: set[int]) -> dict[str, int]:
+    """Return the lowest free port for each variable, and add those to `taken`."""
+    ports = {}
+    for variable, one in sorted(ranges.items()):
+        free = (port for port in range(one.first, one.last + 1) if port not in taken)
+        if (port := next(free, None)) is None:  # placement counts each range by itself
+            raise ManorError(f"{key}: no free port in {one.first}-{one.last} on {host}; widen `ports`")
+        ports[variable] = port
+        taken.add(port)
+    return ports
+
+
+def _all_of(instances: _Instances) -> set[int]:
+    return {port for ports in instances.values() for port in ports.values()}
+
+
+def _slots_and_hosts(entries: _Hosts) -> set[tuple[str, str]]:
+    return {(slot, host) for slots in entries if slots for slot, hosts in slots.items() for host in hosts}
 
 
 def _ports_of(role: RoleRound, key: str, slot: str, host: str) -> set[int]:
     """Return the ports given to single instances, or else the constant one that all share."""
     known = role.state.ports.get(key, {}).get(slot, {}).get(host)
     if known is not None:
-        return {port for one in known.values() for port in one.values()}
+        return _all_of(known)
     setup = role.state.slots[slot].daemons.get(key) if slot in role.state.slots else None
     constant = setup.variables.get("port", "") if setup is not None else ""
     return {int(constant)} if constant.isdecimal() else set()

@@ -66,7 +66,7 @@ from manor.verwalter.scheduler.roles.node_copies import pin_node_copies
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget
-from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
+from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator, recover_ranges
 from manor.verwalter.scheduler.roles.quiet_copies import QuietCopies
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.replication_round import replicate_volumes
@@ -297,6 +297,7 @@ class _Round:
                     raise ManorError("it is not in roles.yaml, and no release has a valid `role:` section")
                 role.state.slots[key] = msgspec.structs.replace(slot, declaration=release.role)
         role.refresh_role()
+        recover_ranges(role)
         # This precedes the actions, because no node has stored the runs that they start.
         jobs.confirm(role)
         self.rounds[name] = role
