@@ -123,3 +123,25 @@ def test_a_state_of_the_last_release_restarts_nothing():
     rounds = list(play.rounds(1))
     assert changes(rounds) == []
     assert all(round.outcome.data["nodes"] == before for round in rounds)
+
+
+@pytest.mark.parametrize(
+    ("count", "ports", "expected"),
+    [
+        ("{per-node: 3}", "{own: 10000-10001}", [{"own": 10000}, {"own": 10001}]),
+        (3, "{admin: 10000-10002, own: 10000-10002}", [{"admin": 10000, "own": 10001}]),
+    ],
+    ids=["per-node", "overlapping-ranges"],
+)
+def test_instances_without_a_free_port_stay_unplaced_and_the_others_run(count, ports, expected):
+    last = after(simulate(on_n2(count, ports)), 1)
+    assert instances_on(last, "n2") == expected
+    assert role(last)["unplaced"] == {"web": 3 - len(expected)}
+
+
+@pytest.mark.parametrize("count", [3, "{per-node: 3}"])
+def test_a_full_range_is_widened_together_with_the_count(count):
+    play = simulate(on_n2(1, "{own: 10000}"))
+    after(play, 1)
+    declare(play, on_n2(count, OWN))
+    assert instances_on(after(play, 2), "n2") == [{"own": 10001}, {"own": 10002}, {"own": 10003}]

@@ -23,6 +23,7 @@ from manor.model.volume_wait import VolumeWait
 NO_IMAGE: Final = "image not there"  # the one exclusion that an update waits out
 
 Counts = dict[str, int]  # host name -> instances
+NO_PORT: Final = "no-port"
 
 
 @dataclass(slots=True)
@@ -77,7 +78,7 @@ class Request:
     wanted: Mapping[str, int]  # slot -> instances; those that grow come last
     images: Mapping[str, str]  # slot -> image
     needs: Mapping[str, Needs]  # slot -> of one instance
-    most: Mapping[str, int] = field(default_factory=dict)  # host name -> instances, where ports limit them
+    most: Mapping[str, Counts] = field(default_factory=dict)  # by slot, where ports limit its instances
     avoid: Mapping[str, str] = field(default_factory=dict)  # host name -> conflicting daemon (anti-affinity)
     locations: Mapping[str, Location | None] = field(default_factory=dict)  # by slot
     homes: Homes | None = None  # they count in the slots without a location
@@ -89,6 +90,10 @@ class Request:
     layers: Layers = field(default_factory=Layers)
     preferred: Sequence[str] = ()  # the nodes that a slot's first instance tries before the others
     reserved: Sequence[tuple[str, Needs]] = ()  # room that new instances leave to daemons that can run only there
+
+    def has_port(self, slot: str, host: str, placed: int) -> bool:
+        """Return whether a further instance would get its ports on a node that has this many of the slot."""
+        return slot not in self.most or placed < self.most[slot][host]
 
     @property
     def tied_to(self) -> Collection[str]:
@@ -102,6 +107,15 @@ class Placed:
     unplaced: int = 0
     excluded: dict[str, str] = field(default_factory=dict)  # host name -> the first rule that excludes it
     location: Location | None = None  # set if its volumes are why instances are unplaced
+
+    def limit(self, slot: str, host: str, count: int, why: str) -> None:
+        """Take back the slot's instances on a node that are beyond this count."""
+        if (excess := self.slots[slot][host] - count) > 0:
+            self.unplaced += excess
+            self.excluded[host] = why
+            self.slots[slot][host] = count
+            if not count:
+                del self.slots[slot][host]
 
 
 def may_keep(request: Request, node: Node, slot: str = "") -> bool:
@@ -160,8 +174,8 @@ def place(
     def full(host: str, slot: str) -> str | None:
         if most is not None and total[host] >= most:
             return "max-per-node"
-        if host in request.most and total[host] >= request.most[host]:
-            return "no-port"
+        if not request.has_port(slot, host, result.slots[slot].get(host, 0)):
+            return NO_PORT
         lacking = room.lacks(host, request.needs[slot])
         return f"no room: {lacking}" if lacking else None
 
@@ -260,6 +274,7 @@ def place_on(
                 why = exclusion(request, nodes[host], slot) if is_new else None
                 lacking = room.lacks(host, request.needs[slot])
                 why = why or (f"no room: {lacking}" if lacking else None)
+                why = why or (None if request.has_port(slot, host, number) else NO_PORT)
                 if why is not None:
                     result.unplaced += count - number
                     if (location := request.locations.get(slot)) is not None and location.host != host:
@@ -284,7 +299,8 @@ def find_move(
     eligible = [
         host
         for host in targets
-        if counts.get(host, 0) < min(most - 1, request.most.get(host, most))
+        if counts.get(host, 0) < most - 1
+        and request.has_port(slot, host, counts.get(host, 0))
         and exclusion(request, nodes[host], slot) is None
         and room.lacks(host, request.needs[slot]) is None
     ]

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import operator
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
 
-from manor.config.errors import ManorError
 from manor.model.declaration import Daemon, PortRange
 from manor.model.role_state import ClusterState
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
-from manor.verwalter.scheduler.roles.placement import Counts, Placed
+from manor.verwalter.scheduler.roles.placement import NO_PORT, Counts, Placed
 
 RESTS_MS: Final = 60_000  # before a released port is reused
 
@@ -54,27 +53,29 @@ class PortAllocator:
                     self._used[host].setdefault(owner, set()).update(ports)
             self._indexed[owner] = new
 
-    def _taken(self, node: Node, owner: _Owner) -> set[int]:
+    def _taken(self, node: Node) -> set[int]:
         released = self.cluster.released.get(node.host, {})
-        found = {int(port) for port, at in released.items() if self.now - at < RESTS_MS}
-        others = [ports for other, ports in self._used[node.host].items() if other != owner]
-        return found.union(*others, *[range(one.first, one.last + 1) for one in node.reserved_ports])
+        resting = {int(port) for port, at in released.items() if self.now - at < RESTS_MS}
+        reserved = [range(one.first, one.last + 1) for one in node.reserved_ports]
+        return resting.union(*self._used[node.host].values(), *reserved)
 
-    def room(self, role: RoleRound, key: str) -> dict[str, int]:
-        """Return, by host name, how many instances can have a port of each range; nothing without `ports`."""
-        state = role.state
-        declared = _ranges(role, key, state.slot if state.update is None else state.update.growing)
-        if not declared:
-            return {}
-        self._update_index()
-        found, ranges = {}, [set(range(one.first, one.last + 1)) for one in declared.values()]
-        for host, node in role.nodes.items():
-            taken = self._taken(node, (role.name, key))
-            found[host] = min(len(one) - len(one & taken) for one in ranges)
+    def room(self, role: RoleRound, key: str) -> dict[str, Counts]:
+        """Return, for each slot with `ports`, how many of its instances can have them on each node."""
+        found: dict[str, Counts] = {}
+        for slot in role.state.slots:
+            if ranges := [set(range(one.first, one.last + 1)) for one in _ranges(role, key, slot).values()]:
+                self._update_index()
+                given, found[slot] = role.state.ports.get(key, {}).get(slot, {}), {}
+                for host, node in role.nodes.items():
+                    taken = self._taken(node)
+                    found[slot][host] = len(given.get(host, ())) + min(len(one) - len(one & taken) for one in ranges)
         return found
 
     def give(self, role: RoleRound, key: str, placed: Placed) -> None:
-        """Give new instances the lowest free number and ports, and record those of removed ones as released."""
+        """Give new instances the lowest free number and ports, and record those of removed ones as released.
+
+        `room` counts each range by itself. So where ranges overlap, an instance may find none, and becomes unplaced.
+        """
         before = role.state.ports.get(key, {})
         slots = {slot: counts for slot, counts in placed.slots.items() if _ranges(role, key, slot)}
         if not (before or slots):
@@ -87,14 +88,15 @@ class PortAllocator:
                     released = {str(port): self.now for port in indexes[index].values()}
                     self.cluster.released[host] = {**self.cluster.released.get(host, {}), **released}
         for slot, counts in slots.items():
-            for host, count in counts.items():
-                here = ports[slot].setdefault(host, {})
-                if len(here) == count:
-                    continue
-                taken = self._taken(role.nodes[host], (role.name, key))
-                taken.update(*(_all_of(hosts.get(host, {})) for hosts in ports.values()))
-                for index in [str(number) for number in range(count) if str(number) not in here][: count - len(here)]:
-                    here[index] = _take(key, host, _ranges(role, key, slot), taken)
+            for host, count in list(counts.items()):
+                here = ports[slot].pop(host, {})
+                if len(here) < count:
+                    taken = self._taken(role.nodes[host]).union(*(_all_of(one.get(host, {})) for one in ports.values()))
+                    free = [str(number) for number in range(count) if str(number) not in here][: count - len(here)]
+                    here |= zip(free, _free_ports(_ranges(role, key, slot), taken), strict=False)
+                if here:
+                    ports[slot][host] = here
+                placed.limit(slot, host, len(here), NO_PORT)
         role.state.ports = {**role.state.ports, key: {slot: hosts for slot, hosts in ports.items() if hosts}}
 
     def _kept(self, role: RoleRound, key: str, slot: str, counts: Counts) -> dict[str, _Instances]:
@@ -140,16 +142,16 @@ def _fit(instances: _Instances, ranges: Mapping[str, PortRange]) -> bool:
     )
 
 
-def _take(key: str, host: str, ranges: Mapping[str, PortRange], taken: set[int]) -> dict[str, int]:
-    """Return the lowest free port for each variable, and add those to `taken`."""
-    ports = {}
-    for variable, one in sorted(ranges.items()):
-        free = (port for port in range(one.first, one.last + 1) if port not in taken)
-        if (port := next(free, None)) is None:  # placement counts each range by itself
-            raise ManorError(f"{key}: no free port in {one.first}-{one.last} on {host}; widen `ports`")
-        ports[variable] = port
-        taken.add(port)
-    return ports
+def _free_ports(ranges: Mapping[str, PortRange], taken: set[int]) -> Iterator[dict[str, int]]:
+    """Yield the lowest free port of each variable for one instance after another, and add those to `taken`."""
+    while True:
+        ports = {}
+        for variable, one in sorted(ranges.items()):
+            if (port := next((port for port in range(one.first, one.last + 1) if port not in taken), None)) is None:
+                return
+            ports[variable] = port
+            taken.add(port)
+        yield ports
 
 
 def _all_of(instances: _Instances) -> set[int]:
