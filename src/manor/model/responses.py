@@ -243,6 +243,7 @@ class NodeOffer(Struct, frozen=True, kw_only=True):
     labels: dict[str, str]
     # The capacity excludes the reserved amounts. A resource that is not listed is unlimited.
     capacity: dict[str, float]
+    is_dead: bool = False
 
 
 class Phase(StrEnum):

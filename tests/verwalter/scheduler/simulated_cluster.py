@@ -75,6 +75,16 @@ def release(play, version, *, name="site", broken=False):
     play._release(NewVersion(role=name, name=version, like="v1", broken=broken))
 
 
+def update_to(play, version, **options):
+    release(play, version, **options)
+    play.round()
+    return answer_to(play, role="site", action="start_update", version=version)
+
+
+def is_idle_on(round, version):
+    return role(round)["version"] == version and "update" not in role(round)
+
+
 def running(play):
     """(host, instance name) -> the simulated process, which is a new object after each restart."""
     return {(host, name): one for host, machine in play.machines.items() for name, one in machine.instances.items()}

@@ -12,6 +12,7 @@ from manor.model.rules.login_changes import is_login_client
 from manor.model.rules.one_writer import awaits_predecessor, hands_over, must_stop_first, successors
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.rules.shortages import replaceable
 from manor.model.rules.workers import is_worker, may_be_worker
 
 
@@ -131,7 +132,10 @@ def pace(
 def counts(role: RoleRound, daemon: str) -> dict[str, int]:
     """Return the instances per slot of a daemon with a cluster-wide count, the growing slot last."""
     update, wanted = role.state.update, role.wanted[daemon]
-    goal = 0 if update is None else min(update.goals.get(daemon, 0), wanted)
+    goal = 0
+    if update is not None and (replaced := update.goals.get(daemon)):
+        # The instances without room pass to the growing slot with the first batch.
+        goal = min(wanted, replaced + wanted - replaceable(update, daemon, wanted))
     return _split(role, daemon, wanted, goal, {slot: role.placed(daemon, slot) for slot in "ab"}, None)
 
 

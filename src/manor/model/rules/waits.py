@@ -27,6 +27,7 @@ class WaitKind(Enum):
     PROTECTION = "the new passwords and allowed addresses on {subject}"
     PREPARATION = "{detail} to prepare the image of {subject}"
     UNMANAGED_NODE = "manor on {detail}, where {subject} runs; it does not respond"
+    MAINTENANCE = "{detail}, where {subject} runs, to leave maintenance (`manor node activate {detail}`)"
     DRAINING = "the previous {subject} to finish its requests"
     EXIT = "an earlier {subject} to exit, for up to its `stop_grace_period`"
     START = "{subject} of {detail} to start"
@@ -83,6 +84,7 @@ _CLOCKS: Final = {
     WaitKind.STABILITY: Clock.RUNS,
     WaitKind.LOGINS: Clock.RUNS,
     WaitKind.UNMANAGED_NODE: Clock.SUSPENDED,
+    WaitKind.MAINTENANCE: Clock.SUSPENDED,
     WaitKind.DRAINING: Clock.SUSPENDED,
 }
 

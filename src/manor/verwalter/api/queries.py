@@ -147,7 +147,9 @@ class QueryHandlers:
             raise HttpProblem(404, "the active scheduler has a roles.yaml of its own format") from error
         nodes = resolve_nodes(declaration, list_members(self._node, self._rounds.reports), {}, 0)
         return {
-            host: responses.NodeOffer(reported=node.reported, labels=node.labels, capacity=dict(node.capacity))
+            host: responses.NodeOffer(
+                reported=node.reported, labels=node.labels, capacity=dict(node.capacity), is_dead=node.state == "dead"
+            )
             for host, node in nodes.items()
         }
 

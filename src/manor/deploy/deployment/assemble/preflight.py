@@ -75,7 +75,7 @@ def find_obstacles(
 ) -> Iterator[tuple[str, Obstacle]]:
     """Yield each daemon whose instances can never all be placed, with the reason.
 
-    With `spare`, yield instead those that fit, but leave no room for so many more.
+    With `spare`, yield instead those that fit or already run, if the live nodes have no room for so many more.
     """
     if not any(daemon and daemon.keys() & COMPOSE_KEYS for daemon in (declaration.get("daemons") or {}).values()):
         return
@@ -89,16 +89,17 @@ def find_obstacles(
         if error.status not in (404, 503):
             raise
         return
+    live_nodes = {host: node for host, node in nodes.items() if not node.is_dead}
     unplaced = fetch_role(connection, role).unplaced
     for name, daemon in declared_role(declaration, (), ()).daemons.items():
-        if name in unplaced:  # as after the loss of a node, which must not keep a fix from the other services
+        if name in unplaced and not spare:  # as after the loss of a node, which must not hold up a fix
             continue
         count = _least_count(daemon, overrides[name].count if name in overrides else None)
         hosts = volume_hosts.get(name, ())
         obstacle = find_obstacle(daemon, count, nodes, hosts)
         if spare:
-            is_placed = count > 0 and obstacle is None
-            obstacle = find_obstacle(daemon, count + spare, nodes, hosts) if is_placed else None
+            is_placed = count > 0 and (obstacle is None or name in unplaced)
+            obstacle = find_obstacle(daemon, count + spare, live_nodes, hosts) if is_placed else None
         if obstacle is not None:
             yield name, obstacle
 

@@ -1,7 +1,7 @@
 """Advance an update by one round: judge its new instances, take the steps that are due, and end it.
 
 `up-timeout` counts from the last progress, during the waits that `model/rules/waits.py` names. A rollback has no time
-limit, because there is nothing else to return to.
+limit, because there is nothing else to return to, but after that time it does without the instances that have no room.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from manor.model.responses import Phase
 from manor.model.role_state import AdvancingUpdate, ForwardUpdate, MigrationUpdate, RevertingUpdate, Update
 from manor.model.rules.role import RoleRound
+from manor.model.rules.shortages import find_shortages, follow_shortages
 from manor.model.rules.waits import Clock, Wait, WaitKind
-from manor.model.updates.deadlines import up_timeout_ms
+from manor.model.updates.deadlines import deadline, up_timeout_ms
 from manor.model.updates.detectors import find_faults, find_stall, find_starts, note_evidence
 from manor.model.updates.faults import Fault, FaultKind
 from manor.model.updates.health_query import find_health_wait
@@ -42,6 +43,8 @@ def advance(role: RoleRound) -> None:
         # A fault remains from a pause that was too long, or from a schedule stored by 1.0.0 or earlier.
         clear_fault(update)
         follow_logins(role)
+        if role.now >= deadline(role, update.goal_ts, up_timeout_ms(role)):
+            update.shortages = update.shortages | find_shortages(role, update.source)
         wait = go_back(role, update)
         _show(role, wait)
         if wait is None:
@@ -62,6 +65,7 @@ def _stay_paused(role: RoleRound, update: Update) -> None:
 
 def _go_forward(role: RoleRound, update: AdvancingUpdate) -> None:
     """Take the steps that are due, unless a new instance has failed, and act on the faults."""
+    follow_shortages(role, update)
     if has_locked_volume(role):
         _suspend_timeout(role, update)
     if is_taking_baseline(role):

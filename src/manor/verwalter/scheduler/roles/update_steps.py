@@ -22,6 +22,7 @@ from manor.model.rules.login_changes import databases_changing_logins, is_login_
 from manor.model.rules.one_writer import find_exiting_worker
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
+from manor.model.rules.shortages import replaceable
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.rules.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
@@ -87,10 +88,10 @@ def _change_logins(role: RoleRound, update: Update) -> Wait | None:
         if not any(other != name and name in role.declaration.with_dependencies([other]) for other in running):
             update.goals.setdefault(name, 0)
     if running:
-        return _find_unmanaged(role, running, update.growing) or Wait(WaitKind.DRAINING, running[0])
+        return _find_node_wait(role, running, update.growing) or Wait(WaitKind.DRAINING, running[0])
     for name in pending:
         _raise_goal(role, update, name, 100.0)
-    return _find_unmanaged(role, pending, update.growing) or Wait(WaitKind.LOGINS, pending[0])
+    return _find_node_wait(role, pending, update.growing) or Wait(WaitKind.LOGINS, pending[0])
 
 
 def _await_start(role: RoleRound, update: Update) -> Wait | None:
@@ -154,7 +155,7 @@ def _start_dependencies(role: RoleRound, update: Update, command: str) -> Wait |
             override = role.state.overrides.get(daemon)
             is_stopped = override is not None and override.count == 0
             kind = WaitKind.STOPPED_DEPENDENCY if is_stopped else WaitKind.DEPENDENCY
-            return _find_unmanaged(role, [daemon], role.state.slot) or Wait(kind, daemon, command)
+            return _find_node_wait(role, [daemon], role.state.slot) or Wait(kind, daemon, command)
         starting.append(daemon)
     return _reach(role, update, 100.0, starting) if starting else None
 
@@ -207,13 +208,13 @@ def _reach(role: RoleRound, update: Update, share: float, daemons: Sequence[str]
             return Wait(WaitKind.DRAINING, worker)
     if waits:
         until = min((wait.until for wait in waits if wait.until is not None), default=None)
-        return _find_unmanaged(role, unreached, update.growing) or waits[0]._replace(until=until)
+        return _find_node_wait(role, unreached, update.growing) or waits[0]._replace(until=until)
     return Wait(WaitKind.INGRESS) if share >= 100 and not daemons and awaits_ingress(role) else None
 
 
 def _raise_goal(role: RoleRound, update: Update, daemon: str, share: float) -> int:
     """Raise a daemon's goal by a batch whenever the last one is ready. Return the goal that completes the share."""
-    whole = units(role, daemon)
+    whole = _units(role, update, daemon)
     at_once = update_order(role, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
     limit = 0 if at_once and share < 100 else part(whole, share)
     # A new daemon starts in full: others may need it, and there is nothing to compare a canary with.
@@ -233,13 +234,16 @@ def _raise_goal(role: RoleRound, update: Update, daemon: str, share: float) -> i
         update.goal_ts = role.now
 
 
-def _find_unmanaged(role: RoleRound, daemons: Sequence[str], slot: str) -> Wait | None:
-    """Return the wait of a daemon that lacks only a node whose verwalter is stopped."""
+def _find_node_wait(role: RoleRound, daemons: Sequence[str], slot: str) -> Wait | None:
+    """Return the wait of a daemon that lacks only a node whose verwalter is stopped, or that is in maintenance."""
     for daemon in daemons:
         unmanaged = _unmanaged_hosts(role, daemon)
         elsewhere = {host: count for host, count in role.placed(daemon, slot).items() if host not in unmanaged}
-        if unmanaged and role.ready(daemon, slot, elsewhere, any_age=True) == sum(elsewhere.values()):
-            return Wait(WaitKind.UNMANAGED_NODE, daemon, name_nodes(unmanaged))
+        kept = [host for name in role.state.slots for host in role.placed(daemon, name, in_maintenance=True)]
+        if (unmanaged or kept) and role.ready(daemon, slot, elsewhere, any_age=True) == sum(elsewhere.values()):
+            if unmanaged:
+                return Wait(WaitKind.UNMANAGED_NODE, daemon, name_nodes(unmanaged))
+            return Wait(WaitKind.MAINTENANCE, daemon, min(kept))
     return None
 
 
@@ -272,9 +276,13 @@ def _find_instance_wait(role: RoleRound, update: Update, daemon: str) -> Wait:
     return Wait(kind, daemon, role.state.slots[slot].version)
 
 
-def units(role: RoleRound, daemon: str) -> int:
+def _units(role: RoleRound, update: Update, daemon: str) -> int:
     """Return what goals count: instances, or nodes for a `per-node` daemon."""
-    return len(role.hosts[daemon]) if daemon in role.hosts else role.wanted[daemon]
+    if daemon in role.hosts:
+        return len(role.hosts[daemon])
+    # Old instances on a node in maintenance have never left, so a revert need not bring them back.
+    kept = role.placed(daemon, update.growing, in_maintenance=True) if update.phase is Phase.REVERTING else {}
+    return replaceable(update, daemon, max(0, role.wanted[daemon] - sum(kept.values())))
 
 
 def part(whole: int, share: float) -> int:
@@ -292,8 +300,9 @@ def _daemon_reached(
     if daemon not in role.hosts:
         return role.ready(daemon, growing, placed, since=update.goal_ts, any_age=any_age) >= goal
     return all(
-        role.ready(daemon, growing, {host: placed.get(host, 0)}, since=update.goal_ts) >= role.hosts[daemon][host]
-        for host in sorted(role.hosts[daemon])[:goal]
+        role.ready(daemon, growing, {host: placed.get(host, 0)}, since=update.goal_ts)
+        >= replaceable(update, daemon, wanted, host)
+        for host, wanted in sorted(role.hosts[daemon].items())[:goal]
     )
 
 
