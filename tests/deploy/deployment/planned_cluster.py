@@ -25,6 +25,7 @@ class PlannedCluster:
         self.broken_image = None
         self.broken_state = "failed"
         self.idle_nodes = []
+        self.dead_nodes = []
         self.other_roles = {}
         self.receivers = []
         self._is_written = is_written
@@ -73,7 +74,10 @@ class PlannedCluster:
             "/v1/nodes": view.nodes,
             "/v1/roles": view.projects | self.other_roles,
             "/v1/instances": view.instances,
-            "/v1/placement": {"node1": NodeOffer(reported=True, labels={}, capacity={"memory": 2**30})},
+            "/v1/placement": {
+                host: NodeOffer(reported=True, labels={}, capacity={"memory": 2**30}, is_dead=host != "node1")
+                for host in ("node1", *self.dead_nodes)
+            },
             "/v1/problems": {"at": 0, "problems": []},
             "/cantal/v1/alerts/receivers": {"receivers": self.receivers},
             "/v1/logs/shipped/shop": [],

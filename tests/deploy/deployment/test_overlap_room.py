@@ -26,8 +26,10 @@ WARNING = "warning: shop/web is updated stop-first, because no node has room for
         ("deploy: {placement: {max_replicas_per_node: 2}}", True, False),
     ],
 )
-def test_an_update_needs_no_spare_room(tmp_path, monkeypatch, options, overlaps, is_warned):
+@pytest.mark.parametrize("dead_nodes", [[], ["node2"]], ids=["alone", "beside-a-dead-node"])
+def test_an_update_needs_no_spare_room(tmp_path, monkeypatch, options, overlaps, is_warned, dead_nodes):
     cluster = PlannedCluster(tmp_path / "runtime", is_written=False, is_database=False)
+    cluster.dead_nodes = dead_nodes
     monkeypatch.setattr(upload, "deliver_all", cluster.deliver_all)
     text = f"services: {{web: {{image: app, expose: [80], {options}}}}}\nvolumes: {{data: }}"
     for image in ("v1", "v2"):

@@ -53,17 +53,30 @@ def test_a_failed_update_is_rolled_back_and_the_next_may_follow(options, is_brok
     assert update_to(play, "v3")["ok"]
 
 
-@pytest.mark.parametrize("victim", ["n1", "n2", "n3", "n4"])
-def test_a_rollback_ends_although_a_node_died_during_the_update(victim):
-    roles = site(3, ONE_PER_NODE, update="{steps: [{share: 34%, hold: manual}]}")
-    play = simulate(roles, CLUSTER.replace("count: 3", "count: 4"), f"- {{at: 2min, kill: {victim}}}\n")
+@pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("share", ["34%", "100%"])
+@pytest.mark.parametrize(("nodes", "options"), [(4, ()), (3, (STOP_FIRST,))], ids=["start-first", "stop-first"])
+def test_a_rollback_ends_although_a_node_died_during_the_update(nodes, options, share, victim):
+    roles = site(3, ONE_PER_NODE, *options, update=f"{{steps: [{{share: {share}, hold: manual}}]}}")
+    play = simulate(roles, CLUSTER.replace("count: 3", f"count: {nodes}"), f"- {{at: 2min, kill: {victim}}}\n")
+    after(play, 1)
+    update_to(play, "v2")
+    after(play, 2)
+    play.act(role="site", action="revert")  # unless the loss of the canary has caused that
+    rounds = list(play.rounds(3))
+    assert is_idle_on(rounds[-1], "v1") and rounds[-1].ready[WEB] == nodes - 1
+    assert images(play) == {"site.1"}
+    assert all(round.ready.get(WEB) for round in rounds)
+
+
+def test_a_rollback_ends_although_the_room_shrank_further():
+    roles = site(6, ONE_PER_NODE, STOP_FIRST, update="{steps: [{share: 100%, hold: manual}]}")
+    play = simulate(roles, events="- {at: 2min, kill: n2}\n")
     after(play, 1)
     update_to(play, "v2")
     after(play, 2)
     assert answer_to(play, role="site", action="revert")["ok"]
-    last = after(play, 3)
-    assert is_idle_on(last, "v1") and last.ready[WEB] == 3
-    assert {one.image for (host, _), one in running(play).items() if host != victim} == {"site.1"}
+    assert is_idle_on(after(play, 3), "v1") and images(play) == {"site.1"}
 
 
 def test_a_node_that_returns_during_a_migration_is_updated_in_its_turn(monkeypatch):

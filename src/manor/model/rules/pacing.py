@@ -188,6 +188,8 @@ def _split(
         grows, shrinks = wanted, 0
     elif update_order(role, daemon) is Order.SIDE_BY_SIDE:
         grows, shrinks = (wanted, 0) if update.phase is Phase.REVERTING else (goal, wanted)
+    elif update.phase is Phase.REVERTING and daemon in update.shortages:  # there is no room to overlap
+        grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
     elif any(daemon not in slot.daemons for slot in state.slots.values()):
         grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
         if left > shrinks and awaits_successor(role, daemon):

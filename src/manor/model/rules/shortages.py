@@ -22,6 +22,18 @@ def follow_shortages(role: RoleRound, update: Update) -> None:
         update.shortages[daemon] = dict(role.placed(daemon, update.source)) or update.shortages[daemon]
 
 
+def accept_shortages(role: RoleRound, update: Update) -> None:
+    """Let a stalled revert settle for the old instances that serve, or else for the room that the new ones have."""
+    old = find_shortages(role, update.source)
+    usable = {
+        daemon: placed
+        for daemon, placed in (find_shortages(role, update.target) | old).items()
+        if daemon not in old or role.ready(daemon, update.source, placed) == sum(placed.values())
+    }
+    if (shortages := update.shortages | usable) != update.shortages:
+        update.shortages, update.goal_ts = shortages, role.now
+
+
 def replaceable(update: Update, daemon: str, wanted: int, host: str | None = None) -> int:
     """Return how many of the wanted instances, on one node or on all, the update waits for."""
     if (placed := update.shortages.get(daemon)) is None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from manor.model.responses import Phase
 from manor.model.role_state import AdvancingUpdate, ForwardUpdate, MigrationUpdate, RevertingUpdate, Update
 from manor.model.rules.role import RoleRound
-from manor.model.rules.shortages import find_shortages, follow_shortages
+from manor.model.rules.shortages import accept_shortages, follow_shortages
 from manor.model.rules.waits import Clock, Wait, WaitKind
 from manor.model.updates.deadlines import deadline, up_timeout_ms
 from manor.model.updates.detectors import find_faults, find_stall, find_starts, note_evidence
@@ -44,7 +44,7 @@ def advance(role: RoleRound) -> None:
         clear_fault(update)
         follow_logins(role)
         if role.now >= deadline(role, update.goal_ts, up_timeout_ms(role)):
-            update.shortages = update.shortages | find_shortages(role, update.source)
+            accept_shortages(role, update)
         wait = go_back(role, update)
         _show(role, wait)
         if wait is None:
