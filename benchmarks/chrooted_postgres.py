@@ -27,7 +27,7 @@ def install_postgres(root: Path) -> None:
     postgres = files_layer(unpacked_packages(), *files, "usr/share/postgresql", "usr/share/zoneinfo/UTC")
     for content in (busybox_layer(), postgres, layer(("tmp/", b"", 0o1777, 0), ("dev/null", b"", 0o666, 0))):
         with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-            archive.extractall(root)
+            archive.extractall(root, filter="fully_trusted")
 
 
 @dataclass(frozen=True)
