@@ -26,6 +26,7 @@ from manor.deploy.deployment.plan.review import check_manual_counts
 from manor.deploy.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deploy.provision.clusters import Cluster, ClusterFile
 from manor.host.kernel.signal_numbers import LinuxSignal
+from manor.model.declaration import Daemon, Placement
 from manor.model.ingress.routes import declared_routes
 from manor.model.reports import CommandContainer
 from manor.model.responses import Leader, NodeInfo, Problem, Status
@@ -323,6 +324,20 @@ def test_a_one_off_container_runs_where_its_volume_is():
     data["state"]["_cluster"]["volumes"]["shop/data"] = {"host": "b", "ts": 1, "confirmed": True, "awaits_dump": True}
     with pytest.raises(ManorError, match="run `manor deploy` first"):
         plan(data, "db")
+
+
+def test_a_one_off_container_obeys_the_constraints_while_their_node_is_dead(monkeypatch):
+    declared = {"tool": Daemon(placement=Placement(require=("host=b",)))}
+    monkeypatch.setattr("manor.deploy.deployment.runs.one_off.declared_daemons", lambda *_: declared)
+
+    def plan(nodes):
+        return plan_one_off(
+            ClusterView(Schedule(schedule()), nodes), "shop", "tool", Setup(image="i", config="/c"), "ab"
+        )
+
+    assert plan(nodes()).node == "b"
+    with pytest.raises(ManorError, match="must run on a live node that its constraints allow"):
+        plan(nodes() | {"b": NodeInfo(state="dead")})
 
 
 def test_a_one_off_container_follows_a_shipped_volume_that_was_written_to():

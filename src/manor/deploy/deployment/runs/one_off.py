@@ -60,7 +60,7 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
         cause = f"{describe_silent([volume_node])}, where `{service}` has its volume"
         raise ManorError(f"{cause}; {unmanaged_remedy([volume_node])}")
     if not usable:
-        where = f"{volume_node}, which has its volume" if volume_node else "a live node"
+        where = f"{volume_node}, which has its volume" if volume_node else "a live node that its constraints allow"
         if homes and not volume_node:
             where = f"{' or '.join(homes)}, which has its host paths"
         raise ManorError(f"`{service}` must run on {where}; see `manor status`, or name it with --cluster USER@HOST")
@@ -103,7 +103,7 @@ def declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
 
 
 def _other_nodes(view: ClusterView, project: str, service: str, setup: Setup) -> list[str]:
-    """Return the nodes, first those where the service may run.
+    """Return the nodes that the service's constraints allow, first the active ones.
 
     A write to a shipped volume ties it to its node, which should be that of the project's other volumes.
     """
@@ -111,12 +111,15 @@ def _other_nodes(view: ClusterView, project: str, service: str, setup: Setup) ->
     homes = role.volumes.values() if setup.shipped_volumes else ()
     rules = declared_daemons(view, project).get(service, Daemon()).placement.require
 
-    def is_excluded(host: str) -> bool:
+    def may_fit(host: str) -> bool:
         node = view.nodes[host]
-        labels = node.report.labels if node.report else {}
-        return node.mode.mode != "active" or not all(holds(rule, host, labels) for rule in rules)
+        if node.report is None and node.state == "dead":
+            return True
+        return all(holds(rule, host, node.report.labels if node.report else {}) for rule in rules)
 
-    return sorted((host for host in (*homes, *role.nodes, *view.nodes) if host in view.nodes), key=is_excluded)
+    hosts = [host for host in dict.fromkeys((*homes, *role.nodes, *view.nodes)) if host in view.nodes]
+    # No node fits if the labels are in the leader's roles.yaml.
+    return sorted([*filter(may_fit, hosts)] or hosts, key=lambda host: view.nodes[host].mode.mode != "active")
 
 
 def _written_volumes(view: ClusterView, project: str, setup: Setup) -> list[str]:
