@@ -136,7 +136,8 @@ class _Update(_State, kw_only=True, tag_field="kind"):
     # How many instances of each daemon are requested in the growing slot, and from when `up-timeout` counts.
     goals: dict[str, int] = {}
     goal_ts: int = 0
-    # The instances, by node, of the daemons that have no room for all; see `rules/shortages.py`.
+    # The instances by node: of each daemon at the start, and of those that lack room; see `rules/shortages.py`.
+    placed_before: dict[str, dict[str, int]] = {}
     shortages: dict[str, dict[str, int]] = {}
     paused_ts: int | None = None
 

@@ -439,3 +439,21 @@ def test_a_rollback_whose_old_release_keeps_crashing_fails_with_the_restore_as_a
     for trouble in troubles:
         assert (trouble.cause, trouble.processes) == ("v1 does not come up again: web keeps crashing", ["web-a"])
         assert trouble.is_final and trouble.remedy.endswith("`manor rollback -p shop v1 --with-data`.")
+
+
+@pytest.mark.parametrize(
+    ("changes", "ends"),
+    [
+        ({}, True),
+        ({"unplaced_reasons": {"web": "a: max-per-node; b: image not there"}}, False),
+        ({"ready": 1}, False),
+    ],
+    ids=["no-room", "an-image-arrives", "an-instance-starts"],
+)
+def test_it_ends_soon_if_only_room_is_missing(changes, ends):
+    role = {"version": "v2", "ready": 2, "wanted": 3, "unplaced": {"web": 1}, "unplaced_reasons": {"web": "b: dead"}}
+    rollout = Rollout({"shop": "v2"}, 0)
+    events = [observe(rollout, now, role | changes) for now in (1, 30, 31)]
+    final = [[event for event in each if isinstance(event, Trouble) and event.is_final] for each in events]
+    cause = "v2 is in force, but only 2 of 3 instances have a node\n    web: b: dead"
+    assert [[trouble.cause for trouble in each] for each in final] == [[], [], [cause] if ends else []]

@@ -74,6 +74,16 @@ def test_placement(cluster, service, expected):
     assert ("compose.yaml:3:" in error) == (expected != BUILDS)
 
 
+def test_what_fits_only_with_a_dead_node_is_refused_unless_it_lacks_room_already(cluster):
+    offers = cluster.responses["/v1/placement"]
+    offers["node2"] = msgspec.structs.replace(offers["node2"], is_dead=True)
+    service = "deploy: {replicas: 2, placement: {max_replicas_per_node: 1}}"
+    error = cluster.error_of(service)
+    assert "only 1 of 2 instances fit" in error and "or start node2" in error
+    cluster.role["unplaced"] = {"web": 1}
+    assert BUILDS in cluster.error_of(service)
+
+
 def test_a_placement_that_may_yet_work_is_built(cluster):
     assert BUILDS in cluster.error_of(on_disk("tape"), "--no-follow")
     cluster.role["unplaced"] = {"web": 1}

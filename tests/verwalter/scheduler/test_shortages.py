@@ -69,6 +69,37 @@ def test_a_rollback_ends_although_a_node_died_during_the_update(nodes, options, 
     assert all(round.ready.get(WEB) for round in rounds)
 
 
+@pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("seconds", [1, 4, 8])
+def test_an_update_goes_on_when_a_node_dies(victim, seconds):
+    play = simulate(site(3, ONE_PER_NODE, STOP_FIRST), events=f"- {{at: {60 + seconds}s, kill: {victim}}}\n")
+    after(play, 1)
+    update_to(play, "v2")
+    last = after(play, 1)
+    assert is_idle_on(last, "v2") and last.ready[WEB] == 2
+
+
+def with_side_on_dead_n2(*options):
+    side = f"      side: {{{', '.join(['placement: {require: [host=n2]}', *options])}}}\n"
+    cluster = CLUSTER.replace("{web:", "{side: {image: site.1, config: /c}, web:")
+    play = simulate(site(2).replace("      web:", side + "      web:"), cluster, N2_DIES)
+    after(play, 2)
+    return play
+
+
+def test_a_daemon_that_only_a_dead_node_may_run_holds_up_no_other():
+    play = with_side_on_dead_n2()
+    update_to(play, "v2")
+    last = after(play, 1)
+    assert is_idle_on(last, "v2") and role(last)["unplaced"] == {"side": 1}
+
+
+def test_a_daemon_whose_volume_is_on_a_dead_node_fails_the_update_but_not_its_rollback():
+    play = with_side_on_dead_n2("volumes: [data]")
+    update_to(play, "v2")
+    assert is_idle_on(after(play, 3), "v1") and images(play) == {"site.1"}
+
+
 def test_a_rollback_ends_although_the_room_shrank_further():
     roles = site(6, ONE_PER_NODE, STOP_FIRST, update="{steps: [{share: 100%, hold: manual}]}")
     play = simulate(roles, events="- {at: 2min, kill: n2}\n")

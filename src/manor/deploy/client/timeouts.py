@@ -13,6 +13,7 @@ SEEN_WITHIN_S: Final = 10.0  # a release or a request that was just sent shows i
 REPORT_ARRIVES_WITHIN_S: Final = 10.0  # a healthy node tells the leader of a change, also a new leader
 REJOINS_WITHIN_S: Final = 15.0  # a verwalter that restarts, as in an upgrade, is in touch with the others again
 SSH_RESPONDS_WITHIN_S: Final = 20.0
+PLACED_WITHIN_S: Final = 30.0  # a node may first have to fetch the image
 REPORTED_WITHIN_S: Final = 45.0  # enough for an election, and for the new leader to declare a node dead
 LEADER_WITHIN_S: Final = 180.0
 ROLLED_BACK_WITHIN_S: Final = 180.0

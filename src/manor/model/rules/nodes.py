@@ -5,7 +5,7 @@ from __future__ import annotations
 import fnmatch
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -32,6 +32,8 @@ from manor.model.writable_layers import LayerUsage
 
 if TYPE_CHECKING:
     from manor.model.round_input import InputNode
+
+NO_IMAGE: Final = "image not there"  # the one exclusion from placement that is waited out
 
 READY = "ready"
 # A completed instance has exited with 0 and stays stopped.

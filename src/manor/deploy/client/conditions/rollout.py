@@ -14,9 +14,10 @@ from manor.deploy.client.conditions.progress_rows import WAIT_SHOWN_AFTER_S, Row
 from manor.deploy.client.conditions.reports import describe_silent, unmanaged_remedy
 from manor.deploy.client.conditions.rollout_status import Progress, format_problems, is_rolling_back, summarize
 from manor.deploy.client.conditions.settling import Attempts, CutoverWait
-from manor.deploy.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
+from manor.deploy.client.timeouts import PLACED_WITHIN_S, REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, WaitInfo
+from manor.model.rules.nodes import NO_IMAGE
 from manor.model.rules.waits import Wait, WaitKind
 from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 
@@ -154,6 +155,8 @@ class _Project:
             yield self._describe_blockade(unmanaged)
         elif (trouble := self._give_up_return(role, seen.now - self.active_at)) is not None:
             yield trouble
+        elif not unmanaged and self._lacks_only_room(role) and seen.now - self.active_at >= PLACED_WITHIN_S:
+            yield self._describe_shortage(role)
         else:
             is_explained = self._services.is_waiting and not unmanaged
             after_s = _BESIDE_SERVICES_AFTER_S if is_explained else WAIT_SHOWN_AFTER_S
@@ -272,6 +275,19 @@ class _Project:
         command = f"`manor rollback -p {self.name} {self.version}`" if self._is_rollback else "The same command"
         remedy = f"First {unmanaged_remedy(unmanaged)}. The cluster then goes on by itself. {command} follows it."
         return Trouble(self.name, cause, remedy=remedy, is_final=True)
+
+    def _lacks_only_room(self, role: RoleInfo) -> bool:
+        """Return whether all instances are ready but those without a node, and no image or volume is awaited."""
+        if role.version != self.version or role.update or role.waits_for or role.volume_waits or role.crash_loops:
+            return False
+        awaits_image = any(NO_IMAGE in reason for reason in role.unplaced_reasons.values())
+        return bool(role.unplaced) and role.ready + sum(role.unplaced.values()) >= role.wanted and not awaits_image
+
+    def _describe_shortage(self, role: RoleInfo) -> Trouble:
+        cause = f"{self.version} is in force, but only {role.ready} of {role.wanted} instances have a node"
+        reasons = "".join(f"\n    {service}: {reason}" for service, reason in sorted(role.unplaced_reasons.items()))
+        remedy = "The others start as soon as there is room; see `manor status`."
+        return Trouble(self.name, cause + reasons, remedy=remedy, is_final=True)
 
     def _give_up_return(self, role: RoleInfo, waited_s: float) -> Trouble | None:
         """Give up on a version that keeps crashing while an update is undone. The scheduler would try for ever."""

@@ -12,13 +12,12 @@ from manor.deploy.client.conditions.first_jobs import FirstJobs
 from manor.deploy.client.conditions.reports import require_reports, unreported_nodes
 from manor.deploy.client.conditions.settling import StateAges
 from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
-from manor.deploy.client.timeouts import REPORTED_WITHIN_S, SCHEDULED_WITHIN_S, SETTLES_WITHIN_S
+from manor.deploy.client.timeouts import PLACED_WITHIN_S, REPORTED_WITHIN_S, SCHEDULED_WITHIN_S, SETTLES_WITHIN_S
 from manor.deploy.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import NodeInfo, Phase, RoleInfo
 from manor.model.views.services import ServiceStatus
 
 SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
-PLACED_WITHIN_S: Final = 30.0  # a node may first have to fetch the image
 _BEYOND_UP_TIMEOUT_S: Final = 180.0  # so that the scheduler, which knows the cause, gives up first
 _WAITS_NAMED: Final = 3
 

@@ -1,4 +1,4 @@
-"""Detect a daemon that could not be placed even on an idle cluster with all of its nodes up. Pure."""
+"""Detect a daemon that could not be placed on some nodes even if they were idle. Pure."""
 
 from __future__ import annotations
 

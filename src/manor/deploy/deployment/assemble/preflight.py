@@ -18,6 +18,7 @@ from manor.deploy.deployment.queries import fetch_base, fetch_role
 from manor.deploy.deployment.release import DeployFailed
 from manor.http.client import Refused
 from manor.model.declaration import Daemon, Scaled
+from manor.model.names import name_nodes
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeOffer, Status
 from manor.model.rules.releases import declared_role
@@ -73,9 +74,9 @@ def require_right_to_deploy(connection: Connection, role: str) -> None:
 def find_obstacles(
     connection: Connection, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]], *, spare: int = 0
 ) -> Iterator[tuple[str, Obstacle]]:
-    """Yield each daemon whose instances can never all be placed, with the reason.
+    """Yield each daemon whose instances do not all fit on the live nodes, with the reason.
 
-    With `spare`, yield instead those that fit or already run, if the live nodes have no room for so many more.
+    With `spare`, yield instead those that can run, but leave no room for so many more.
     """
     if not any(daemon and daemon.keys() & COMPOSE_KEYS for daemon in (declaration.get("daemons") or {}).values()):
         return
@@ -89,19 +90,17 @@ def find_obstacles(
         if error.status not in (404, 503):
             raise
         return
-    live_nodes = {host: node for host, node in nodes.items() if not node.is_dead}
-    unplaced = fetch_role(connection, role).unplaced
+    live = {host: node for host, node in nodes.items() if not node.is_dead}
+    dead = f", or start {name_nodes(nodes.keys() - live.keys())}" if len(live) < len(nodes) else ""
+    # Those that lack room already, as after the loss of a node, must not hold up a fix.
+    unplaced = () if spare else fetch_role(connection, role).unplaced
     for name, daemon in declared_role(declaration, (), ()).daemons.items():
-        if name in unplaced and not spare:  # as after the loss of a node, which must not hold up a fix
-            continue
         count = _least_count(daemon, overrides[name].count if name in overrides else None)
         hosts = volume_hosts.get(name, ())
-        obstacle = find_obstacle(daemon, count, nodes, hosts)
-        if spare:
-            is_placed = count > 0 and (obstacle is None or name in unplaced)
-            obstacle = find_obstacle(daemon, count + spare, live_nodes, hosts) if is_placed else None
-        if obstacle is not None:
-            yield name, obstacle
+        if not count or name in unplaced or (spare and find_obstacle(daemon, 1, live, hosts)):
+            continue
+        if (obstacle := find_obstacle(daemon, count + spare, live, hosts)) is not None:
+            yield name, obstacle._replace(text=obstacle.text + dead)
 
 
 def _least_count(daemon: Daemon, manual: int | None) -> int:

@@ -17,10 +17,8 @@ from typing import Final
 
 from manor.model.declaration import Placement
 from manor.model.rules.node_usage import Needs, NodeUsage, tie_value
-from manor.model.rules.nodes import Node
+from manor.model.rules.nodes import NO_IMAGE, Node
 from manor.model.volume_wait import VolumeWait
-
-NO_IMAGE: Final = "image not there"  # the one exclusion that an update waits out
 
 Counts = dict[str, int]  # host name -> instances
 NO_PORT: Final = "no-port"

@@ -33,6 +33,7 @@ def advance(role: RoleRound) -> None:
     update = role.state.update
     assert update is not None
     note_evidence(role, update)
+    follow_shortages(role, update)
     if update.is_paused:
         _stay_paused(role, update)
     elif isinstance(update, AdvancingUpdate):
@@ -65,7 +66,6 @@ def _stay_paused(role: RoleRound, update: Update) -> None:
 
 def _go_forward(role: RoleRound, update: AdvancingUpdate) -> None:
     """Take the steps that are due, unless a new instance has failed, and act on the faults."""
-    follow_shortages(role, update)
     if has_locked_volume(role):
         _suspend_timeout(role, update)
     if is_taking_baseline(role):

@@ -21,7 +21,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import AdvancingUpdate, Failure, ForwardUpdate, Slot, Update, has_only_migrations
 from manor.model.rules.nodes import COMPLETED, READY
 from manor.model.rules.role import RoleRound, other_slot
-from manor.model.rules.shortages import find_shortages
+from manor.model.rules.shortages import note_room
 from manor.model.rules.starts import instance_reports
 from manor.model.versions import version_key
 
@@ -61,9 +61,9 @@ def begin(
         started_ts=role.now,
         step_ts=role.now,
         goal_ts=role.now,
-        shortages=find_shortages(role, state.slot),
         auto=auto,
     )
+    note_room(role, state.update)
     role.refresh_role()
 
 

@@ -19,6 +19,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import AdvancingUpdate, ForwardUpdate, MigrationUpdate, RevertingUpdate, Update
 from manor.model.rules.handover import awaits_ingress, find_nodes_without_protection
 from manor.model.rules.login_changes import databases_changing_logins, is_login_client
+from manor.model.rules.nodes import NO_IMAGE
 from manor.model.rules.one_writer import find_exiting_worker
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
@@ -29,7 +30,7 @@ from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.assets import find_nodes_without_assets
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.migrations import migrations_of
-from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
+from manor.verwalter.scheduler.roles.placement import Request, exclusion
 from manor.verwalter.scheduler.roles.preparation import find_unprepared
 from manor.verwalter.scheduler.roles.watch_judge import why_undecided
 
