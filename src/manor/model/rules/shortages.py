@@ -69,5 +69,5 @@ def _find_shortages(role: RoleRound, slot: str) -> dict[str, dict[str, int]]:
 
 def _unplaced(role: RoleRound) -> Collection[str]:
     """Return the daemons that lacked room in the last round."""
-    unplaced: Collection[str] = found_at(role.previous_schedule, "roles", role.name, "unplaced") or ()
-    return unplaced
+    unplaced = found_at(role.previous_schedule, "roles", role.name, "unplaced")
+    return unplaced if isinstance(unplaced, dict) else ()
