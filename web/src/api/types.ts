@@ -590,6 +590,7 @@ export type NodeOffer = {
   reported: boolean
   labels: Record<string, string>
   capacity: Record<string, number>
+  is_dead: boolean
 }
 
 export type NodeReport = {
